@@ -82,7 +82,7 @@ from ddjax.version import __version__ as __version__
 if TYPE_CHECKING:
     from ddjax.api.figures import plot
     from ddjax.api.functions import report, sweep, train
-    from ddjax.api.methods import method
+    from ddjax.api.methods import consensus_rule, method
     from ddjax.api.run_function import make_run_function
     from ddjax.api.studies import convergence
     from ddjax.experiments.runner import Callback, RunState
@@ -95,6 +95,7 @@ else:
         "Callback": "ddjax.experiments.runner",
         "DeviceLoss": "ddjax.studies.device_loss",
         "RunState": "ddjax.experiments.runner",
+        "consensus_rule": "ddjax.api.methods",
         "load_run": "ddjax.experiments.trained.run",
         "make_run_function": "ddjax.api.run_function",
         "method": "ddjax.api.methods",
@@ -144,6 +145,7 @@ __all__ = [
     "choco",
     "cmfd",
     "co_regularization",
+    "consensus_rule",
     "convergence",
     "corlsr",
     "data",

@@ -25,14 +25,26 @@ class DivergedError(FloatingPointError):
         finite.
       start: private loss of this device at the start of the run (see `simulation.divergence.DivergenceMonitor`).
       is_untrained: whether the loss was computed before the device's first step, as it always is in round 0.
+      has_exploded: whether the distillation loss or the consensus estimates have diverged, and not the private loss.
     """
 
     def __init__(
-        self, round: int, device: int, loss: float = math.nan, start: float = math.nan, *, is_untrained: bool = False
+        self,
+        round: int,
+        device: int,
+        loss: float = math.nan,
+        start: float = math.nan,
+        *,
+        is_untrained: bool = False,
+        has_exploded: bool = False,
     ):
         self._is_untrained = is_untrained or not round
         if self._is_untrained:
             reason = f"a loss or soft decision of device {device} is not finite before any step; look for {_CAUSES}"
+        elif has_exploded:
+            reason = (
+                f"the consensus estimates or the distillation loss of device {device} have exploded in round {round}"
+            )
         elif math.isnan(loss):
             reason = f"a loss or soft decision of device {device} is no longer finite in round {round}"
         else:

@@ -154,7 +154,7 @@ class Learner(NamedTuple):
       restart: `(params) → Device`, with a fresh optimizer.
       gradient: `(key, params, minibatch, reference, targets[, known]) → (gradient, StepInfo)`, the gradient of the loss
         at `params`. The optional keyword `term` is a function `(Activations) → [B]`, whose result is added to the loss
-        of each private example.
+        of each private example. The optional keyword `target_weights` `[b]` weighs the reference examples.
       update: `(device, gradient) → Device`, one optimizer step.
       predict: `(device, x [B, …]) → [B, K]` soft decisions: class probabilities, or the predictions of a regression.
       objective: `(params, minibatch, reference, targets) → []`, the loss that the function `gradient` differentiates.
@@ -285,6 +285,7 @@ NEEDS = {
 TRAITS = {
     "biased": "Mixing changes the mean over devices, which consensus `tracking` does not allow.",
     "linear": "Mixing is multiplication by `W`, so the eigenvalues of `W` determine which step sizes are stable.",
+    "damped": "Mixing never reverses a disagreement, so every consensus step size below 1 is stable.",
     "compressed": "Compression is lossy, and the compression error stays with the sender.",
     "late": "Neighbours' values may be stale, so only step sizes below Gershgorin's bound are stable.",
     "central": "Messages go through a server, and the graph is not used.",

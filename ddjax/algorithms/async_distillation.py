@@ -15,6 +15,7 @@ from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.backend.sharding import pad_to_shards, replicate_stacked
 from ddjax.learning import Population, draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import check_reference_batch
+from ddjax.learning.teaching import takes_target_weights
 from ddjax.mixing import Compressor
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import require_contraction
@@ -80,6 +81,7 @@ def async_distillation(
       {'value': 1280}
     """
     size = population.size
+    starts_own = not population.uniform_start and takes_target_weights(population)
 
     def with_own_rows(learner: Learner) -> Learner:
         def gradient(
@@ -128,15 +130,19 @@ def async_distillation(
             for job in (0, 1)
         )
         targets = jnp.clip(state.targets, *population.groups[0].learner.task.bounds)
-        devices, phase = students.train(
-            keys.train, state.round, state.devices, problem, problem.reference, targets, active=ended, mask=rows
-        )
+        jobs = jnp.minimum(state.activity.updates[:, None], len(state.order))
+        seen = jobs * reference_batch_size + jnp.arange(reference_batch_size) >= len(state.order)
+        options = [{"target_weights": seen[members].astype(float)} for _, members in population.members()]
+        arguments = keys.train, state.round, state.devices, problem, problem.reference, targets
+        devices, phase = students.train(*arguments, active=ended, mask=rows, options=options if starts_own else None)
         step_size = consensus_step_size(state.round) if callable(consensus_step_size) else consensus_step_size
         z = jax.vmap(operator.getitem)(state.estimate, rows)
         own_weight = matrix.own_weights[:, None, None]
         change = (state.targets - z + step_size * (jnp.asarray(phase.soft_decisions) - z)) / (
             1 - own_weight + step_size
         )
+        if starts_own:
+            change = jnp.where(seen[..., None], change, jnp.asarray(phase.soft_decisions) - z)
         if compressor:
             change = compress_messages(compressor, keys.mix, change)
         inboxes, next_rows = replicate_stacked((matrix.inboxes(), next_rows))

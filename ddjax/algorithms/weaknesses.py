@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from ddjax.algorithms.consensus.rule import find_rule
+
 _MIN_DRAWS = 20
 MANY_CLASSES = 50
 
@@ -37,15 +39,40 @@ def warn_of_rare_draws(run: Any) -> str:
     size = len(run.problem.reference)
     batch_size = settings.reference_batch_size or size
     draws = settings.rounds * batch_size / size
-    if settings.consensus == "neighbors" or batch_size >= size or not 0 < draws < _MIN_DRAWS:
+    if batch_size >= size or not 0 < draws < _MIN_DRAWS:
+        return ""
+    outline = run.algorithm.extras.get("_rule_outline")
+    if outline and outline(run.problem).predicts_first:
         return ""
     remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
-    if "consensus" in used:
-        remedy += ", or use --consensus=neighbors, which stores no targets"
+    if "consensus" in used and run.problem.known is None and not settings.message_delay:
+        if settings.mixing == "average" and not find_rule("fresh_tracking").can_oscillate(run.topology):
+            remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
+        else:
+            remedy += ", or use --consensus=neighbors, which stores no targets"
     return (
         f"{settings.algorithm} draws each reference example fewer than {_MIN_DRAWS} times, so its distillation targets "
         f"lag far behind; {remedy}"
     )
+
+
+def warn_of_oscillation(run: Any) -> str:
+    """Warn if the consensus rule may be unstable on the graph."""
+    _, settings, used = run.resolved
+    if "mixing_weights" not in used or not find_rule(settings.consensus).can_oscillate(run.topology):
+        return ""
+    return (
+        f"--consensus={settings.consensus} can oscillate on {settings.topology}, which is directed and mixes slowly, "
+        "and then falls below local training; use --consensus=gradient"
+    )
+
+
+def warn_of_silent_rule(run: Any) -> str:
+    """Warn if the consensus rule sends nothing."""
+    outline = run.algorithm.extras.get("_rule_outline")
+    if not outline or outline(run.problem).widths:
+        return ""
+    return f"--consensus={run.resolved.settings.consensus} does not call net.mix, so no bytes are counted for it"
 
 
 def warn_of_many_classes(run: Any) -> str:

@@ -105,7 +105,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     staleness_weight: Texts
     deadline: Numbers
     over_selection: Numbers
-    consensus: Texts
+    consensus: Any
     consensus_step_size: Any
     consensus_step_size_schedule: Any
     distillation_weight: Numbers

@@ -1,4 +1,4 @@
-"""The decorator `ddjax.method`."""
+"""The decorators `ddjax.method` and `ddjax.consensus_rule`."""
 
 import dataclasses
 import inspect
@@ -7,13 +7,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
+from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
+from ddjax.algorithms.consensus.rule import STEP_SIZE, make_rule
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, Role, builtin_fields
 from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.experiments.options.settings import Settings
-from ddjax.registry import Parameter, record_registrations
+from ddjax.registry import ConfiguredEntry, Parameter, record_registrations
 
 # Settings of ddjax that a method may take, because they do nothing but reach an algorithm.
 _SHARED = {"learning_rate", "local_steps", "momentum", "proximal_weight"}
@@ -78,25 +79,100 @@ def method(
     return entry
 
 
+def consensus_rule(
+    function: Callable | None = None,
+    *,
+    state: str | Callable = "",
+    draw: Callable | None = None,
+    tracks_mean: bool = False,
+    handles_unknown: bool = False,
+) -> Any:
+    """Turn a function `(s, net, …) → dict`, which computes one round of `distillation`, into a consensus rule.
+
+    A round has `b` of the `R` reference examples. `s` holds these rows `[N, b, …]` of the rule's tables, and the
+    function returns the new rows of the tables that change. `s.round` counts from 0. `s.seen` `[b, 1]` marks the
+    examples that were drawn before; it is `[N, b, 1]` if devices can miss rounds. `net` has the `ConsensusOperations`
+    `predict`, `train`, `mix` and `key`. JAX compiles the function, so it must use `jax.numpy`.
+
+    Each further parameter becomes a keyword and a flag, as in `ddjax.method`. A parameter `consensus_step_size` gets
+    the round's value of that setting. The functions `state` and `draw` may name these parameters after their own.
+
+    Args:
+      function: the rule, if the decorator has no arguments.
+      state: names of tables `[N, R, K]` that start at zero, as in `"c d"`, or a function `(uniform) → dict` that
+        returns initial tables `[N, R, …]`. `uniform` `[N, R, K]` is `1 / K`, or 0 in regression.
+      draw: `(key, round, size, count) → [count]`, the distinct indices of the round's examples, which are taken modulo
+        `size`. Here, `size` is `R`, and `count` is `b`. By default, the examples are drawn at random.
+      tracks_mean: whether the rule relies on mixing to preserve the mean over devices. If so, a run refuses mixers
+        that do not, and warns of directed graphs that mix slowly.
+      handles_unknown: whether the rule heeds `net.known`; otherwise, a run refuses `reference_known` below 1.
+
+    Returns:
+      A value for the setting `consensus`. It is also registered under the name of the function.
+
+    Raises:
+      InputError: a function has another signature, or a parameter has the name of an option or a column of sweeps.
+
+    Examples:
+      >>> @ddjax.consensus_rule
+      ... def half_way(s, net, trust=0.5):
+      ...     mine = net.predict()
+      ...     net.train(mine + trust * (net.mix(mine) - mine))
+      >>> half_way.settings
+      {'trust': 'trust'}
+    """
+    attributes: dict[str, Any] = {
+        "state": state,
+        "draw": draw,
+        "tracks_mean": tracks_mean,
+        "handles_unknown": handles_unknown,
+    }
+    if function is None:
+        return partial(consensus_rule, **attributes)
+    rule = make_rule(function, **attributes)
+    defaults = _read_defaults(rule, function)
+    if (step_size := defaults.pop(STEP_SIZE, None)) is not None:
+        raise InputError(
+            f"{rule.name}: the default of {STEP_SIZE} follows from the graph; leave out your default, and give "
+            f"{STEP_SIZE}={step_size} when you run the rule"
+        )
+    rule = dataclasses.replace(rule, parameters=_describe_parameters(rule.name, defaults))
+    with record_registrations(CONSENSUS.entries()):
+        CONSENSUS.add(rule)
+    return rule
+
+
+def _read_defaults(entry: ConfiguredEntry, function: Callable) -> dict[str, Any]:
+    """Return setting → default, or `None` if there is none, for the parameters after `s` and `net`."""
+    parameters = [*inspect.signature(function).parameters.values()][2:]
+    return {entry.settings[item.name]: None if item.default is item.empty else item.default for item in parameters}
+
+
 def _declare_parameters(entry: AlgorithmEntry, function: Callable) -> AlgorithmEntry:
     """Return the entry of a method with the parameters and the defaults from the signature of its function."""
-    defaults = {}
+    own = {}
+    shared = {}
+    for name, default in _read_defaults(entry, function).items():
+        if name not in _SHARED:
+            own[name] = default
+        elif default not in (None, builtin_fields(Settings)[name].default):
+            _check_shared_default(entry.name, name, default)
+            shared[name] = default
+    return dataclasses.replace(entry, defaults=shared, parameters=_describe_parameters(entry.name, own))
+
+
+def _describe_parameters(owner: str, defaults: dict[str, Any]) -> dict[str, Parameter]:
+    """Make a `Parameter` for each name in `defaults`, unless a setting of `add_setting` supplies its default."""
     parameters = {}
-    for argument, item in [*inspect.signature(function).parameters.items()][2:]:
-        name = entry.settings[argument]
-        default = None if item.default is item.empty else item.default
-        if name in _SHARED:
-            if default not in (None, builtin_fields(Settings)[name].default):
-                _check_shared_default(entry.name, name, default)
-                defaults[name] = default
-        elif name in ADDED_SETTINGS and default is None:
-            continue  # the setting supplies the default
-        elif name in ADDED_SETTINGS and default == ADDED_SETTINGS[name].default:
-            # A copy keeps the method's default, even if `add_setting` is called again with another one.
+    for name, default in defaults.items():
+        if name in ADDED_SETTINGS and default is None:
+            continue
+        if name in ADDED_SETTINGS and default == ADDED_SETTINGS[name].default:
+            # A copy keeps the function's default, even if `add_setting` is called again with another one.
             parameters[name] = _copy_setting(ADDED_SETTINGS[name])
         else:
-            parameters[name] = Parameter(f"Parameter of {entry.name}.", default=default)
-    return dataclasses.replace(entry, defaults=defaults, parameters=parameters)
+            parameters[name] = Parameter(f"Parameter of {owner}.", default=default)
+    return parameters
 
 
 def _check_shared_default(method_name: str, name: str, default: Any) -> None:

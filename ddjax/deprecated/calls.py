@@ -186,3 +186,10 @@ def assign_entry(registry: Any, name: str, build: Callable) -> None:
     flags = {"compressor": "compressor", "step_size": "choco_step_size"}
     settings = {name: flags[name] for name in flags.keys() & inspect.signature(build).parameters}
     registry.add(entry(name, build, **({"settings": settings} if settings else {})))
+
+
+def keep_later_attributes(before: Any, after: Any) -> Any:
+    """Return the state `after`; if a released program has built it from a tuple's fields, add the other attributes."""
+    if isinstance(after, tuple) and type(after) is type(before) and getattr(after, "__dict__", None) == {}:
+        vars(after).update(vars(before))
+    return after

@@ -1,9 +1,12 @@
 """Callbacks that record a run: its folder, its checkpoints, its wall time, and its events for TensorBoard."""
 
+from collections.abc import Mapping
+from typing import Any
+
 import jax
 
 from ddjax.experiments.formatting.scores import drop_nan
-from ddjax.experiments.runner import Callback, RunState
+from ddjax.experiments.runner import Callback, RowWriter, RunState
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text, write_atomically
@@ -14,7 +17,7 @@ from ddjax.experiments.trained.storage import collect_models, select_models
 from ddjax.simulation import accounting
 
 
-class FolderWriter(Callback):
+class FolderWriter(RowWriter):
     """Write tables, summary and trained models into the folder of a run, each as soon as it is known."""
 
     def __init__(self, folder: RunFolder):
@@ -29,6 +32,10 @@ class FolderWriter(Callback):
     def on_evaluation(self, run: RunState) -> None:
         """Add rows to `metrics.csv` and `devices.csv`."""
         self._folder.add(run.rows[-1], records.device_rows(run.experiment, run.evaluation))
+
+    def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
+        """Write the last row of `metrics.csv` again."""
+        self._folder.amend(run.rows[-1])
 
     def on_training_end(self, run: RunState) -> None:
         """Write the models, `summary.json` and `links.csv`, so that no later error loses them."""
@@ -90,7 +97,7 @@ class Checkpointer(Callback):
             self._save(run)
 
 
-class TensorBoardWriter(Callback):
+class TensorBoardWriter(RowWriter):
     """Write each evaluation for TensorBoard; the caller must close `scalars`."""
 
     def __init__(self, scalars: Scalars):
@@ -99,6 +106,10 @@ class TensorBoardWriter(Callback):
     def on_evaluation(self, run: RunState) -> None:
         """Log the new row of `metrics.csv` as scalars, and the devices' scores as a histogram."""
         self._scalars.add(run.rows[-1], drop_nan(run.evaluation.score))
+
+    def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
+        """Log the columns as scalars."""
+        self._scalars.add({"round": run.evaluation.round, **columns})
 
     def on_end(self, run: RunState) -> None:
         """Log the measurements that were taken after the last round."""

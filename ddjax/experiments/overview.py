@@ -7,7 +7,8 @@ from typing import Any
 
 import jax
 
-from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms import ALGORITHMS, CONSENSUS
+from ddjax.algorithms.consensus.rule import STEP_SIZE
 from ddjax.algorithms.registry import MIXING, SENDING
 from ddjax.backend.host import available_cores
 from ddjax.backend.sharding import to_host
@@ -34,7 +35,12 @@ from ddjax.experiments.formatting.units import (
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Role
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, learns_from_reference, unused_settings
+from ddjax.experiments.options.resolution import (
+    IGNORED_NO_REFERENCE,
+    learns_from_reference,
+    select_entry,
+    unused_settings,
+)
 from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
 from ddjax.learning.layers import mark_last_layer
@@ -96,6 +102,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield f"  {line}"
     if "mixing" in experiment.resolved.used:
         yield f"  mixing     {experiment.resolved.settings.mixing}"
+    if "consensus" in experiment.resolved.used:
+        yield f"  consensus  {_describe_consensus(experiment)}"
     if experiment.problem.timing is not None:
         yield f"  clock      {_describe_clock(experiment)}"
     for line in fault_lines(experiment):
@@ -419,6 +427,20 @@ def _describe_views(metadata: Metadata, views: int) -> list[str]:
         )
         lines.append(f"view {view + 1:<6}{columns}")
     return lines
+
+
+def _describe_consensus(experiment: Experiment) -> str:
+    """Name the consensus rule, with the values of its parameters."""
+    settings = experiment.resolved.settings
+    rule = select_entry(settings.consensus, CONSENSUS)
+    parts = [settings.consensus]
+    for argument, name in rule.settings.items():
+        value = experiment.consensus_step_size if name == STEP_SIZE else getattr(settings, name)
+        if value is not None:  # an Optax schedule has no single step size
+            parts.append(f"{argument} {value:g}" if isinstance(value, float) else f"{argument} {value}")
+    if rule.follows_start and experiment.population.uniform_start:
+        parts.append("with estimates that start uniform")
+    return ", ".join(parts)
 
 
 def _describe_reference_batch(experiment: Experiment) -> str:

@@ -1,6 +1,7 @@
 """The training loop that runs every experiment. Saving, displaying and early stopping are done by its callbacks."""
 
 import dataclasses
+import functools
 import itertools
 import math
 import time
@@ -10,10 +11,13 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.backend.sharding import to_host
 from ddjax.backend.waits import waiting_for
-from ddjax.experiments.construction.experiment import Experiment
+from ddjax.errors import InputError
+from ddjax.experiments.construction.experiment import Experiment, load_reference_labels
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.options.measurements import enabled_measurements
+from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.storage import records
 from ddjax.simulation import Evaluation, Progress, Snapshot
 
@@ -24,7 +28,8 @@ class RunState:
 
     Attributes:
       experiment: the experiment, with its `settings`.
-      rows: a row of `metrics.csv` for each evaluation so far, including those before a resume.
+      rows: a row of `metrics.csv` for each evaluation so far, including those before a resume. In `on_evaluation`,
+        `run.rows[-1]["name"] = number` adds a column to the results.
       progress: rounds done, and seconds spent on them.
       folder: output folder of the run; `None` if it has none.
       snapshot: state of the algorithm and its counts of messages. The next round reuses the memory of these arrays, so
@@ -50,6 +55,21 @@ class RunState:
         """Latest row of `metrics.csv` as a dictionary of numbers, without the columns that are empty."""
         row = self.rows[-1]
         return {name: np.asarray(value).item() for name, value in row.items() if not isinstance(value, str)}
+
+    @property
+    def tables(self) -> dict[str, np.ndarray]:
+        """Copies of the tables `[N, R, …]` of the consensus rule, by name; empty for other algorithms."""
+        tables = getattr(self.snapshot.state, "tables", {}) if self.snapshot else {}
+        return {name: np.array(to_host(table)) for name, table in tables.items()}
+
+    @functools.cached_property
+    def reference_labels(self) -> np.ndarray:
+        """True labels `[R]` of the reference set, or its regression targets `[R, K]` in the units of the models.
+
+        Raises:
+          InputError: the reference set was not split from the training data.
+        """
+        return load_reference_labels(self.experiment)
 
 
 class Callback:
@@ -82,6 +102,13 @@ class Callback:
 
     def close(self) -> None:
         """Release resources; this is called whether the run finished, failed or was interrupted."""
+
+
+class RowWriter(Callback):
+    """Callback that stores each row at once, and so must be told what later callbacks add to that row."""
+
+    def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
+        """Store the `columns` that the last row has gained."""
 
 
 class MetricsLogger(Callback):
@@ -127,7 +154,7 @@ class Run:
       experiment: the experiment.
       callbacks: notified of each event, in this order.
       resume: snapshot and last evaluation from which to continue.
-      earlier_rows: rows of `metrics.csv` before the evaluation in `resume`.
+      earlier_rows: rows of `metrics.csv` up to the evaluation in `resume`.
       **attributes: further attributes of `RunState`.
 
     Attributes:
@@ -148,7 +175,11 @@ class Run:
         self._callbacks = callbacks
         self._reference = reference_bytes(experiment)
         self._recorded: Evaluation | None = None
+        self._added: dict[str, Any] = {}
+        self._stored_row: Mapping[str, Any] = {}
         if resume:
+            if run.rows and int(run.rows[-1]["round"]) == resume[1].round:
+                self._stored_row = run.rows.pop()
             run.snapshot, run.evaluation = resume
             run.progress = Progress(int(run.snapshot.state.round), run.snapshot.seconds_train, 0.0)
 
@@ -182,9 +213,31 @@ class Run:
         run.snapshot, run.evaluation = snapshot, evaluation
         if evaluation is not self._recorded:
             self._recorded = evaluation
-            run.rows.append(records.metrics_row(run.experiment.settings, evaluation, self._reference))
+            row = records.metrics_row(run.experiment.settings, evaluation, self._reference)
+            run.rows.append(dict(row))
             is_last = int(snapshot.state.round) >= run.experiment.settings.rounds
             self.trained = self.notify("on_evaluation") or is_last
+            self._keep_columns([name for name in run.rows[-1] if name not in row])
+
+    def _keep_columns(self, names: Sequence[str]) -> None:
+        """Check and store the columns that callbacks have added to the last row."""
+        run = self.state
+        self._added = {}
+        for name in names:
+            # A run that was interrupted between two evaluations resumes with a later state than that of its last row.
+            stored = self._stored_row.get(name, "")
+            value = np.asarray(run.rows[-1][name] if stored == "" else float(stored))
+            if value.size != 1 or value.dtype.kind not in "biuf":
+                raise InputError(f"a callback's column {name!r} takes one number, got {value.dtype}{[*value.shape]}")
+            if name in setting_fields(run.experiment.settings):
+                raise InputError(f"a callback's column {name!r} has the name of a setting; rename it")
+            self._added[name] = int(value.item()) if value.dtype == bool else value.item()
+        self._stored_row = {}
+        if self._added:
+            run.rows[-1] |= self._added
+            for callback in self._callbacks:
+                if isinstance(callback, RowWriter):
+                    callback.add_columns(run, self._added)
 
     def train(self, pauses: Callable[[], bool]) -> None:
         """Train until the end, or until `pauses`, which is polled about every half second, returns true."""
@@ -200,6 +253,7 @@ class Run:
         def summarize() -> dict[str, Any]:
             compiling = run.progress.seconds_compile
             summary = records.build_summary(run.experiment, run.evaluation, compiling, run.rows, self._reference)
+            summary |= {name: value for name, value in self._added.items() if name not in summary}
             return summary | ({"stopped_early": True} if run.evaluation.round < settings.rounds else {})
 
         try:
@@ -208,7 +262,7 @@ class Run:
             self.notify("on_training_end")
             with waiting_for(f"measuring {', '.join(pending)}"):
                 run.evaluation = run.experiment.measure(run.snapshot.state, run.evaluation)
-            run.rows[-1] = records.metrics_row(settings, run.evaluation, self._reference)
+            run.rows[-1] = records.metrics_row(settings, run.evaluation, self._reference) | self._added
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
             self.notify("on_end")
         except (Exception, KeyboardInterrupt):

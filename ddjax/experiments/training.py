@@ -227,7 +227,7 @@ def _train(
     resume = folder.restore(experiment) if folder else None
     earlier_rows = []
     if folder and resume:
-        earlier_rows = [row for row in folder.rows() if int(row["round"]) < resume[1].round]
+        earlier_rows = [row for row in folder.rows() if int(row["round"]) <= resume[1].round]
         notes.append(note_changed_messages(experiment, *resume))
     first_round = int(resume[0].state.round) if resume else 0
     if first_round > settings.rounds:

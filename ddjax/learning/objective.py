@@ -17,6 +17,7 @@ from ddjax.learning.micro_batches import accumulate_gradients, sum_micro_batches
 from ddjax.learning.own_loss import NEEDS_EXAMPLE_LOSSES
 from ddjax.learning.polyak import limit_weight
 from ddjax.learning.pure_model import PureModel
+from ddjax.learning.replay import call_with_activations
 from ddjax.learning.tasks import Task, infer_task
 from ddjax.types import Activations, PyTree, StepInfo
 
@@ -84,6 +85,8 @@ class DeviceObjective:
         term: Callable | None = None,
         separate_passes: bool = False,
         step_size: Any = None,
+        target_weights: jax.Array | None = None,
+        recorded: list[jax.Array] | None = None,
     ) -> tuple[PyTree, StepInfo]:
         """Compute the gradient of `L_n`; this is `Learner.gradient`."""
         if term and (self.protected or self.model.is_causal):
@@ -92,17 +95,18 @@ class DeviceObjective:
         distills = targets is not None
         if distills and self.shares_pass and not (term or separate_passes):
             differentiate = jax.grad(self._evaluate_in_one_pass, has_aux=True)
-            gradients, (info, statistics) = differentiate(params, key, batch, reference, targets, mask)
+            gradients, (info, statistics) = differentiate(params, key, batch, reference, targets, mask, target_weights)
             return self.model.with_change(gradients, params, statistics), info
         gradients, statistics, info = self._differentiate_private_loss(key, params, batch, distills, term)
         if not distills:
             return self.model.with_change(gradients, params, statistics), info
         # The reference minibatch has a separate pass. All devices share this minibatch, so under `vmap` one matrix
         # multiplication serves all devices.
-        share = self._weigh_reference(reference, mask)
+        share = self._weigh_reference(reference, mask, target_weights)
         start = self.model.with_statistics(params, statistics)
+        measure = partial(self._measure_divergence, key, mask, recorded=recorded)
         (distance, (s, statistics)), distillation_gradient = accumulate_gradients(
-            partial(self._measure_divergence, key, mask), self.micro_batch, start, reference, targets, share
+            measure, self.micro_batch, start, reference, targets, share
         )
         weight = self.distillation_weight
         if step_size is not None:  # reads no private example, so DP-SGD keeps its guarantee
@@ -111,6 +115,11 @@ class DeviceObjective:
         gradients = jax.tree.map(lambda a, b: a + weight * b, gradients, distillation_gradient)
         info = info._replace(distillation_loss=distance, soft_decisions=s)
         return self.model.with_change(gradients, params, statistics), info
+
+    def record_pass(self, params: PyTree, x: jax.Array) -> tuple[jax.Array, list[jax.Array]]:
+        """Return the soft decisions on `x`, and the argument `recorded` of `differentiate` for the same `x`."""
+        (out, _), activations = call_with_activations(self.model.trained_outputs, params, x)
+        return self.task.decision(out, self.temperature), activations
 
     def follow(
         self,
@@ -198,10 +207,20 @@ class DeviceObjective:
         return with_term if term else private
 
     def _measure_divergence(
-        self, key: jax.Array | None, mask: Any, params: PyTree, x: jax.Array, z: jax.Array, share: jax.Array
+        self,
+        key: jax.Array | None,
+        mask: Any,
+        params: PyTree,
+        x: jax.Array,
+        z: jax.Array,
+        share: jax.Array,
+        recorded: list[jax.Array] | None = None,
     ) -> tuple[jax.Array, PyTree]:
         """Return the divergence from the targets `z`, with the soft decisions and the new running statistics."""
-        out, statistics = self.model.trained_outputs(params, x, key, mask, stream=1)
+        if recorded:
+            (out, statistics), _ = call_with_activations(self.model.trained_outputs, params, x, recorded)
+        else:
+            out, statistics = self.model.trained_outputs(params, x, key, mask, stream=1)
         compared, s = self.task.compared(out, self.temperature)
         return (self.divergence(compared, z) * share).sum(), (s, statistics)
 
@@ -222,11 +241,20 @@ class DeviceObjective:
         total = (share * (x > 0).sum(1)).sum() if self.model.is_causal else share.sum()  # one loss for each token
         return x, y, share / total
 
-    def _weigh_reference(self, reference: jax.Array, mask: jax.Array | None = None) -> jax.Array:
+    def _weigh_reference(self, reference: jax.Array, mask: Any = None, weights: Any = None) -> jax.Array:
+        if weights is not None:
+            mask = weights if mask is None else mask * weights
         return self.model.discount_masked_positions(_uniform_weights(reference, mask), reference)
 
     def _evaluate_in_one_pass(
-        self, params: PyTree, key: jax.Array | None, batch: tuple, reference: jax.Array, targets: jax.Array, mask: Any
+        self,
+        params: PyTree,
+        key: jax.Array | None,
+        batch: tuple,
+        reference: jax.Array,
+        targets: jax.Array,
+        mask: Any,
+        target_weights: Any = None,
     ) -> tuple[jax.Array, tuple[StepInfo, PyTree]]:
         """Compute `L_n` with common batch statistics; also return the `StepInfo` and the new running statistics."""
         x, y, share = self._weigh_examples(batch)
@@ -240,7 +268,7 @@ class DeviceObjective:
             private_out = crop_outputs(out, jax.eval_shape(self.model.train, params, x, key)[0])
         loss = (self._make_adjusted_loss(batch, distills=True)(private_out, y) * share).sum()
         compared, s = self.task.compared(reference_out, self.temperature)
-        distance = (self.divergence(compared, targets) * self._weigh_reference(reference, mask)).sum()
+        distance = (self.divergence(compared, targets) * self._weigh_reference(reference, mask, target_weights)).sum()
         return loss + self.distillation_weight * distance, (StepInfo(loss, distance, s), statistics)
 
 

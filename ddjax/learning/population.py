@@ -118,6 +118,7 @@ class _DeviceInputs(NamedTuple):
     active: jax.Array | None
     arrays: PyTree
     carried: PyTree
+    options: dict[str, Any]
     labels: jax.Array | None = None  # of all private examples, if `indices` does not lead to them
 
 
@@ -148,6 +149,8 @@ class Population:
         `mixing.server.make_server_receiver`). By default, the messages stay unchanged.
       server_options: the participation, compression, server optimizer and clipping of a run, which `build_fedavg`
         applies. A run sets them for an algorithm that is registered with `FEDERATED`; treat the value as opaque.
+      uniform_start: whether the estimates of the paper's distillation start uniform over the classes, as in a
+        convergence study, instead of at each device's own first soft decision.
 
     Examples:
       >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16, local_epochs=2)
@@ -164,6 +167,7 @@ class Population:
     local_epochs: int = 0
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
     server_options: Any = dataclasses.field(default=None, kw_only=True, repr=False)
+    uniform_start: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
     _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
@@ -233,6 +237,7 @@ class Population:
         mask: jax.Array | None = None,
         term: LossTerm | None = None,
         arrays: PyTree = None,
+        options: Sequence[dict[str, Any]] | None = None,
     ) -> tuple[tuple[Device, ...], Phase]:
         """Run one round of local training on all devices; return the updated devices and the training metrics.
 
@@ -252,6 +257,7 @@ class Population:
           mask: `[N, b]` bool, which examples of the reference minibatch each device has access to; all if `None`.
           term: additional term in the private loss.
           arrays: per-device values that are passed to `term`, as a pytree with leaves `[N, …]`.
+          options: for each group, further keywords of `Learner.gradient`, whose arrays have a row per device.
         """
         parts = []
         for number, ((group, members), stacked) in enumerate(zip(self.members(), devices, strict=True)):
@@ -270,6 +276,7 @@ class Population:
                 active=None if active is None else active[members],
                 term=term,
                 arrays=jax.tree.map(operator.itemgetter(members), arrays),
+                options=options[number] if options else None,
             )
             parts.append((new_devices, phase))
         trained, phases = zip(*parts, strict=True)
@@ -300,6 +307,7 @@ class Population:
         step: Callable[[LocalStep, Device, PyTree], tuple[Device, PyTree]] | None = None,
         carried: PyTree = None,
         streams: jax.Array | None = None,
+        options: dict[str, Any] | None = None,
     ) -> tuple[Device, Phase]:
         """Run one round of local training on some of the devices in `group`.
 
@@ -351,7 +359,7 @@ class Population:
                 else:
                     step_key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
                     batch = x[rows], y[rows], weight, *frequencies
-                options = dict(extra)
+                options = extra | part.options
                 if learner.step_sizes and part.targets is not None:
                     # All steps of a round pull toward the same targets, so they share the limit.
                     options["step_size"] = planned_steps * learner.step_sizes(round * most_steps + number)
@@ -438,6 +446,7 @@ class Population:
             active=active,
             arrays=arrays,
             carried=carried,
+            options=options or {},
         )
         if moves and uses_few:
             parts, x, y = _gather_minibatches(parts, x, y)

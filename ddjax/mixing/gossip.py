@@ -24,7 +24,7 @@ def gossip() -> Mixer:
         uniform = network.received.weighted(jnp.ones(network.sent.devices), network.delivered(messages))
         return uniform.product(x), state, Traffic({"value": messages})
 
-    return uncompressed_mixer(mix, name="gossip", weights="row", traits={"biased"})
+    return uncompressed_mixer(mix, name="gossip", weights="row", traits={"biased", "damped"})
 
 
 MIXERS.add(MixerEntry("gossip", gossip))

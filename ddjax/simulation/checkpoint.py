@@ -347,7 +347,7 @@ def rebuild_checkpoint(
     new = {}
     for name, leaf in arrays.items():
         if (saved_shape := progress["shapes"].get(name)) is None:
-            # Earlier releases stored neither the residuals of error feedback nor the rounding errors of sums.
+            # Earlier releases stored no residuals of error feedback, no `rows_unseen`, and no rounding errors of sums.
             if ".rows" in name or name.startswith((".totals.loss_errors", ".totals.time_errors")) or optional(name):
                 new[name] = (
                     leaf if isinstance(leaf, np.ndarray) else jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)

@@ -21,11 +21,11 @@ from ddjax.backend.unstable import (
     open_program,
 )
 from ddjax.backend.waits import waiting_for
-from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
+from ddjax.deprecated.calls import keep_later_attributes, renamed_parameters, with_legacy_fields
 from ddjax.errors import DivergedError
 from ddjax.networks import Faulty
 from ddjax.simulation.accounting import check_message_kinds
-from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor
+from ddjax.simulation.divergence import FACTOR, DivergenceMonitor, init_divergence_monitor
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.metrics import Measures, class_weights, evaluate_algorithm
 from ddjax.simulation.programs import Program
@@ -100,7 +100,7 @@ class Totals(NamedTuple):
             if not np.isfinite(level):
                 is_first_step = int(round) == 1 and np.asarray(self.info.steps)[device] == 1
                 raise DivergedError(int(round), device, is_untrained=is_first_step)
-            raise DivergedError(int(round), device, level, start)
+            raise DivergedError(int(round), device, level, start, has_exploded=level <= FACTOR * start)
 
 
 class Snapshot(NamedTuple):
@@ -199,7 +199,8 @@ class _AlgorithmMaker:
 
     def round(self, key: jax.Array, state: Any, problem: Problem, values: Any) -> tuple[Any, Info]:
         """Run one round with the hyperparameters `values`."""
-        return self(values).round(key, state, problem)
+        after, info = self(values).round(key, state, problem)
+        return keep_later_attributes(state, after), info
 
 
 def _reuse_trace(traced: jax.stages.Traced) -> Callable:

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import REGRESSION, infer_task
 from ddjax.networks import Topology
@@ -110,6 +110,7 @@ def is_time_invariant(cell: SweepRun, topology: Topology) -> bool:
     return (
         step == ("sgd", "constant", 1, 0)
         and mixes_plainly(settings)
+        and CONSENSUS.is_builtin(settings.consensus)
         and is_full_batch(cell)
         and not (topology.network.changes or topology.network.loses_messages)
     )

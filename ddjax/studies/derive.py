@@ -56,7 +56,7 @@ def prepare_curve(
                 f"give --{' and --'.join(names)}, or tune the step size with --target_error; these settings "
                 "can be derived only for distillation or local, with linear models (at "
                 f"most {least_squares.LARGEST} coefficients in all), squared loss, one sgd step of constant size on "
-                "all data per round, uncompressed averaging and a graph that does not change"
+                "all data per round, a built-in consensus rule, uncompressed averaging and a graph that does not change"
             )
         if "rounds" in names and settings.consensus_step_size_schedule != "constant":
             raise InputError(

@@ -5,6 +5,8 @@ from typing import Any
 import numpy as np
 from scipy import integrate
 
+from ddjax.algorithms import CONSENSUS
+from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.schedules import build_schedule
@@ -27,7 +29,7 @@ def predict_slopes(
     `window` of rounds as the measurements. For consensus errors of stochastic methods, the orders below rest on our own
     arguments, not on theorems.
 
-    - The consensus rule `tracking` with linear models, full batches and constant step sizes: in each round, the
+    - Both tracking rules, with linear models, full batches and constant step sizes: in each round, the
       distance to the solution shrinks by the factor `least_squares_rates.contraction_factor`, and squared quantities
       shrink by its square.
     - The consensus rule `gradient` has predictions under two conditions: `ζ_t` decays but is not summable, and the run
@@ -38,14 +40,17 @@ def predict_slopes(
       distance to the solution falls like `ζ_t` (`least_squares.target_matrix`). Stochastic gradients move `s̄` by the
       order of `η_t` per round, and `z̄` averages these moves over `1/ζ_t` rounds. The consensus error then falls like
       `η_t² / ζ_t`, if this is more than `ζ_t²`.
-    - Averaging of parameters, and `tracking` with stochastic gradients: devices differ by at most the order of `η_t`.
+    - Averaging of parameters, and tracking with stochastic gradients: devices differ by at most the order of `η_t`.
     - Parameter averaging with stochastic gradients on non-convex losses: the squared gradient norm, averaged over
       rounds with weights `η_t`, is at most of the order of `(1 + Σ η_t²) / Σ η_t` (Ghadimi and Lan 2013; for D-SGD,
       Lian et al. 2017 and Koloskova et al. 2020). If `η_t` falls like `t^−a`, this order is `t^−min(a, 1 − a)`
       asymptotically.
     """
     settings, laws = cell.settings, {}
-    distills = settings.algorithm == "distillation" and mixes_plainly(settings)
+    distills = (
+        settings.algorithm == "distillation" and mixes_plainly(settings) and CONSENSUS.is_builtin(settings.consensus)
+    )
+    rule = find_rule(settings.consensus)
     # The bounds hold for mixing that preserves the mean.
     mixing = resolve_settings(settings).settings.mixing
     preserves_mean = mixing in ("average", "choco", "push_sum") and not facts.get("loses_messages")
@@ -60,14 +65,14 @@ def predict_slopes(
         laws[name] = {"scale": "log-log", "value": max(fits), "bound": bound}
 
     eta, zeta = (step_sizes(settings, name, rounds) for name in ("learning_rate", "consensus_step_size"))
-    if distills and settings.consensus == "gradient" and _step_sum_diverges(settings, facts):
+    if distills and STEP_SIZE in rule.names and _step_sum_diverges(settings, facts):
         if is_full_batch(cell):
             predict("consensus_error", zeta**2, bound=not facts["solved"])
             predict("gradient_norm_sq_mean", zeta**2, bound=not facts["solved"])
             predict("distance_to_solution", zeta)
         else:
             predict("consensus_error", zeta**2, eta**2 / zeta, bound=True)
-    differ_by_step = averages or (distills and settings.consensus == "tracking" and not is_full_batch(cell))
+    differ_by_step = averages or (distills and rule.tracks_mean and not is_full_batch(cell))
     if differ_by_step and settings.learning_rate_schedule != "constant":
         predict("consensus_error", eta**2, bound=True)
     if averages and settings.batch_size:

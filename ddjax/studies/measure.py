@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 import jax
 import numpy as np
 
+from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
@@ -391,15 +392,17 @@ def _compile_measure(
             mixer = server()
         elif deterministic and mixes_plainly(settings):
             mixer = weighted_average()
-        kind = partial(kind, mixer=mixer)
     # The program outlives the run, so it must not refer to the data.
     make = open_core(simulation).make
     learner = solved.learner if solved else None
 
     def measure(width: int, state: Any, problem: Problem, values: Any, objective: Objective | None) -> tuple:
-        population = make(values).extras["population"]
+        algorithm = make(values)
+        population = algorithm.extras["population"]
         models = view_as_devices(state, population.size) if kind is measure_averaging else state
-        quantities = kind(population, models, problem._replace(private_indices=problem.private_indices[:, :width]))
+        options = {"mixer": mixer, "algorithm": algorithm} if kind is measure_distillation else {}
+        unpadded = problem._replace(private_indices=problem.private_indices[:, :width])
+        quantities = kind(population, models, unpadded, **options)
         errors = {}
         if learner and objective:
             errors = measure_errors(learner, measure_at, objective, state)
@@ -441,8 +444,8 @@ def compare_with_solution(
     There is one distance per measured round. The dictionary of theoretical values is filled only for distillation with
     full batches and constant step sizes.
 
-    `predicted_distance` is the distance from the iteration's fixed point to the solution. With the consensus rule
-    `tracking` it is 0, and `predicted_rate` is the logarithm of the factor by which the distance shrinks per round.
+    `predicted_distance` is the distance from the iteration's fixed point to the solution. With the tracking
+    rules it is 0, and `predicted_rate` is the logarithm of the factor by which the distance shrinks per round.
     """
     if convergence_measure(cell) is measure_averaging or cell.settings.algorithm == "centralized":
         return _distance_to_centralized(experiment.problem, coefficients), {}
@@ -452,11 +455,11 @@ def compare_with_solution(
     directions = least_squares.identifiable_directions(equations, rho)
     solution = least_squares.co_regularized(equations, rho)
     distances = least_squares.relative_distance(coefficients, solution, directions)
-    falling = settings.consensus == "gradient" and settings.consensus_step_size_schedule != "constant"
+    falling = experiment.consensus_step_size is not None and settings.consensus_step_size_schedule != "constant"
     if settings.algorithm != "distillation" or falling or not is_time_invariant(cell, experiment.topology):
         return distances, {}
     consensus, matrix, zeta = consensus_rule(cell, experiment)
-    if consensus == "tracking":
+    if find_rule(consensus).tracks_mean:
         factor = least_squares_rates.contraction_factor(equations, rho, settings.learning_rate, consensus, matrix)
         return distances, {"predicted_distance": 0.0, "predicted_rate": math.log(factor)}
     follows = least_squares.target_matrix(consensus, matrix, zeta)

@@ -147,7 +147,7 @@ class BatchCheckpoints:
             elif run.checkpoint:
                 record["progress"] = checkpoint.describe_checkpoint(*run.checkpoint)
                 record["round"] = int(run.state.snapshot.state.round)
-                record["rows"] = [row for row in run.state.rows if row["round"] < run.state.evaluation.round]
+                record["rows"] = run.state.rows
                 leaves = checkpoint.arrays_by_path(run.state.snapshot)
                 arrays |= {f"{number}{path}": checkpoint.copy_to_host(leaf) for path, leaf in leaves.items()}
         self._step = max(self._step, self._find_latest()) + 1

@@ -29,6 +29,8 @@ from ddjax.experiments.options.distillation_weight import (
     LIMIT_PRESET,
     describe_applied_weights,
     describe_default_weight,
+    describe_missed_settings,
+    is_own_distillation,
 )
 from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
@@ -248,7 +250,8 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
     zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):
         warnings = dict.fromkeys(itertools.chain(*zeros))
-    for warning in warnings:
+    own = sorted(filter(is_own_distillation, {run.settings.algorithm for run in runs}))
+    for warning in (*warnings, *describe_missed_settings([run.values for run in runs], command_line.present, own)):
         reporter.warn(warning)
 
 

@@ -20,10 +20,10 @@ from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.scores import summarize_evaluation
 from ddjax.experiments.options.resolution import destabilizing_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer, UndefinedScoreWarner
+from ddjax.experiments.runner import Callback, RowWriter, Run, RunState, SaveTimer, UndefinedScoreWarner
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.configs import holds_sweep
-from ddjax.experiments.storage.files import csv_text
+from ddjax.experiments.storage.files import align_columns, csv_text
 from ddjax.experiments.trained.storage import collect_models, format_model_files, select_models
 from ddjax.simulation import Progress, Simulation
 from ddjax.simulation.batch import fill_batch, iterate_batch
@@ -61,7 +61,7 @@ class _Channel:
         self.send(RunUpdate(0, note=text))
 
 
-class _RowSender(Callback):
+class _RowSender(RowWriter):
     """Callback that sends the rows of a run to the sweep, which writes them for TensorBoard."""
 
     def __init__(self, channel: _Channel, position: int):
@@ -69,7 +69,7 @@ class _RowSender(Callback):
 
     def _send(self, rows: Sequence[Mapping[str, Any]]) -> None:
         for row in rows:
-            self._channel.send(RunUpdate(row["round"], row, position=self._position))
+            self._channel.send(RunUpdate(row["round"], dict(row), position=self._position))
 
     def on_start(self, run: RunState) -> None:
         self._send(run.rows)
@@ -77,6 +77,10 @@ class _RowSender(Callback):
     def on_evaluation(self, run: RunState) -> None:
         if run.evaluation.round < run.experiment.settings.rounds:
             self.on_end(run)
+
+    def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
+        if run.evaluation.round < run.experiment.settings.rounds:
+            self._send([{"round": run.evaluation.round, **columns}])
 
     def on_end(self, run: RunState) -> None:
         self._send(run.rows[-1:])
@@ -328,7 +332,7 @@ class _Training:
         compiling = state.progress.seconds_compile
         texts: dict[str, str | bytes] = {
             CONFIG: json.dumps(records.build_config(experiment), indent=2) + "\n",
-            "metrics.csv": csv_text(state.rows),
+            "metrics.csv": csv_text(align_columns(state.rows)),
             "devices.csv": csv_text(records.device_rows(experiment, last)),
         }
         if divergence:

@@ -12,7 +12,7 @@ from ddjax.errors import InputError
 from ddjax.learning import Population
 from ddjax.learning.draws import pad_with_own_example
 from ddjax.learning.supervised import with_separate_passes
-from ddjax.types import Device, Mixer, MixerState, Problem, PyTree
+from ddjax.types import Algorithm, Device, Mixer, MixerState, Problem, PyTree
 
 
 class Quantities(NamedTuple):
@@ -41,7 +41,12 @@ class Quantities(NamedTuple):
 
 @renamed_parameters(learners="population")
 def measure_distillation(
-    population: Population, state: Any, problem: Problem, mixer: Mixer | None = None
+    population: Population,
+    state: Any,
+    problem: Problem,
+    mixer: Mixer | None = None,
+    *,
+    algorithm: Algorithm | None = None,
 ) -> Quantities:
     """Compute the convergence metrics for a state of the algorithm `distillation` or `server_distillation`.
 
@@ -49,12 +54,12 @@ def measure_distillation(
       population: the devices' models and loss functions, as used in training.
       state: state after any round.
       problem: problem from which the devices learn.
-      mixer: stateless mixer, needed only for the consensus rule `neighbors`. That rule stores no distillation targets
-        `z_n`, so the mixer computes them by mixing the soft decisions. If `mixer` is `None`, quantities that depend on
-        `z_n` are NaN for `neighbors`.
+      mixer: stateless mixer, needed only for a consensus rule that mixes to get its targets `z_n`, such as `neighbors`.
+        Without it, the quantities that depend on these targets are NaN.
+      algorithm: the algorithm, needed for the targets of `fresh_tracking` and of your own rule.
 
     Raises:
-      InputError: if some devices hold only a part of the reference set.
+      InputError: if some devices hold only a part of the reference set, or if `algorithm` is needed.
 
     Examples:
       >>> algorithm = ddjax.distillation(population, ddjax.weighted_average(), reference_batch_size=50)
@@ -68,13 +73,23 @@ def measure_distillation(
         )
     s = population.predict(state.devices, problem.reference[:])
     mean = s.mean(0)
-    estimates = state.estimate
-    if estimates is None:  # the rule `neighbors`
+
+    def mix(x: jax.Array) -> jax.Array:
+        if mixer is None:
+            return jnp.full_like(x, jnp.nan)
+        key = jax.random.key(0)
+        return mixer.mix(key, x, MixerState(), problem.network.at_round(key, state.round))[0]
+
+    if algorithm and "_find_targets" in algorithm.extras and hasattr(state, "tables"):
+        estimates = algorithm.extras["_find_targets"](state, s, mix)
+        predicts_first = algorithm.extras["_rule_outline"](problem).predicts_first
+    elif getattr(state, "other_tables", None):
+        raise InputError("measure_distillation needs the argument `algorithm` for this consensus rule")
+    else:
+        predicts_first = state.estimate is None
+        estimates = mix(s) if predicts_first else state.estimate
+    if predicts_first:
         population = with_separate_passes(population)
-        estimates = jnp.full_like(s, jnp.nan)
-        if mixer is not None:
-            key = jax.random.key(0)
-            estimates = mixer.mix(key, s, MixerState(), problem.network.at_round(key, state.round))[0]
     values, common = full_batch_gradients(population, state.devices, problem, jnp.broadcast_to(mean, s.shape))
     _, separate = full_batch_gradients(
         population, state.devices, problem, jnp.clip(estimates, *population.groups[0].learner.task.bounds)

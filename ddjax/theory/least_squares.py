@@ -175,7 +175,7 @@ def target_matrix(consensus: str, matrix: np.ndarray, step_size: float = 0.0) ->
     undirected ring, but has a smaller bias.
 
     Args:
-      consensus: name of the rule by which devices update their targets. `tracking` has `F = 11ᵀ/N`. `gradient` has
+      consensus: name of a built-in consensus rule. Both tracking rules have `F = 11ᵀ/N`. `gradient` has
         `F = ζ (I − W + ζ I)⁻¹`, from the fixed point of `z ← W z + ζ (s − z)`. `neighbors` has `F = W`.
       matrix: mixing matrix `W` `[N, N]`, doubly stochastic.
       step_size: consensus step size `ζ`; as `ζ` goes to zero, `F` goes to `11ᵀ/N`.

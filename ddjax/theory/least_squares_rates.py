@@ -13,18 +13,20 @@ def contraction_factor(
 
     Suppose that the error in some direction shrinks by the factor `q` per round. In that direction, the distillation
     targets are then `F(q) s`, where `s` are the soft decisions. Depending on the consensus rule, `F(q)` is
-    `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, and `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`. Let `M(q)`
-    be the matrix of the linear system in `solve_fixed_point`, with `F(q)` in place of `F`. The returned factor is the
-    `q` that solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of `2 M(q)`. The result is exact for undirected
-    graphs; for directed graphs, the symmetric part of `F` is used. The simpler estimate `1 − η μ`, where `μ` is the
-    smallest curvature, is far too optimistic for small `ζ`. For `gradient` and `tracking`, the result is never below
-    the factor by which the consensus rule alone shrinks disagreement per round.
+    `ζ (q I − W + ζ I)⁻¹` for `gradient`, `W` for `neighbors`, `(1 − 1/q) (q I − W)⁻¹ W` for `tracking`, and `q` times
+    that for `fresh_tracking`.
+
+    Let `M(q)` be the matrix of the linear system in `solve_fixed_point`, with `F(q)` in place of `F`. The returned
+    factor is the `q` that solves `q = 1 − η ν`, where `ν` is the smallest eigenvalue of `2 M(q)`. The result is
+    exact for undirected graphs; for directed graphs, the symmetric part of `F` is used. The simpler estimate `1 − η μ`,
+    where `μ` is the smallest curvature, is far too optimistic for small `ζ`. Except for `neighbors`, the result is
+    never below the factor by which the consensus rule alone shrinks disagreement per round.
 
     Args:
       equations: normal equations of the problem.
       weight: weight `ρ` of the distillation loss on the reference set.
       step_size: learning rate `η` of the devices.
-      consensus: rule by which devices update their targets: `gradient`, `neighbors` or `tracking`.
+      consensus: name of a built-in consensus rule.
       matrix: mixing matrix `W` `[N, N]`.
       zeta: consensus step size `ζ`, for `gradient`.
 
@@ -51,6 +53,8 @@ def contraction_factor(
             following = zeta * np.linalg.inv((q + zeta) * identity - matrix)
         elif consensus == "tracking":
             following = -gap / q * np.linalg.solve(q * identity - matrix, matrix)
+        elif consensus == "fresh_tracking":
+            following = -gap * np.linalg.solve(q * identity - matrix, matrix)
         else:
             following = matrix
         joint = 2 * joint_system(equations, weight, (following + following.T) / 2)
@@ -61,7 +65,7 @@ def contraction_factor(
     if consensus == "neighbors":
         return 1 - residual(0.0)
     least = 1e-12
-    most = (1 - mixing) if consensus == "tracking" else zeta
+    most = zeta if consensus == "gradient" else 1 - mixing
     most *= 1 - 1e-6
     if residual(most) > 0:
         return float(mixing)

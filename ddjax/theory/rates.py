@@ -139,15 +139,15 @@ def mode_spectral_radius(
     given direction of parameter space, let `h` be the curvature of the private loss, and `c` the curvature of the
     distillation term. A *mode* is an eigenvector of the mixing matrix, with eigenvalue `λ`. The error in this mode
     evolves like `q^t`, where `q` solves `(q − 1) + η [h + c − c T(q)] = 0`. The transfer function `T` from soft
-    decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`, `ζ / (q − λ + ζ)` for `gradient`, and `λ` for
-    `neighbors`.
+    decision to target is `λ (q − 1) / (q (q − λ))` for `tracking`, `q` times that for `fresh_tracking`,
+    `ζ / (q − λ + ζ)` for `gradient`, and `λ` for `neighbors`.
 
     Args:
       step_size: learning rate `η` of the devices.
       curvature: curvature `h`.
       pull: curvature `c` of the distillation term.
       eigenvalue: eigenvalue `λ` of the mixing matrix.
-      consensus: rule by which devices update their distillation targets: `gradient`, `neighbors` or `tracking`.
+      consensus: name of a built-in consensus rule.
       zeta: consensus step size `ζ`, for `gradient`.
 
     Returns:
@@ -161,12 +161,13 @@ def mode_spectral_radius(
     """
     numerator, denominator = {
         "tracking": (eigenvalue * np.array([1, -1]), np.array([1, -eigenvalue, 0])),
+        "fresh_tracking": (eigenvalue * np.array([1, -1]), np.array([1, -eigenvalue])),
         "gradient": (np.array([zeta]), np.array([1, zeta - eigenvalue])),
         "neighbors": (np.array([eigenvalue]), np.array([1.0])),
     }[consensus]
-    if consensus == "tracking" and abs(eigenvalue - 1) < 1e-9:  # the mean is tracked one round late
+    if len(numerator) > 1 and abs(eigenvalue - 1) < 1e-9:  # the mean is tracked, so the factor q − 1 cancels
         numerator = np.array([1.0])
-        denominator = np.array([1.0, 0.0])
+        denominator = np.polydiv(denominator, [1, -1])[0]
     inner: np.ndarray = np.polysub(np.polymul([curvature + pull], denominator), np.polymul([pull], numerator))
     return float(np.abs(np.roots(np.polyadd(np.polymul([1, -1], denominator), step_size * inner))).max())
 
@@ -183,7 +184,7 @@ def full_batch_step_size(
       curvatures: smallest positive and largest eigenvalue of the Hessians of the devices.
       pull: largest eigenvalue of the Hessian of the distillation term.
       eigenvalues: `[N]` eigenvalues of the mixing matrix.
-      consensus: rule by which devices update their distillation targets: `gradient`, `neighbors` or `tracking`.
+      consensus: name of a built-in consensus rule.
       zeta: consensus step size `ζ`, for `gradient`.
 
     Examples:

@@ -62,6 +62,7 @@ class Customization(NamedTuple):
       trees: the tree in which an optimizer gets the parameters, by the optimizer's setting and the architecture,
         wherever this tree differs from ddjax's own.
       disagreement_sample: number of reference examples on which an evaluation measures the disagreement; 0 for all.
+      uniform_start: as in `Population`.
       models: the constructors that the run has built so far.
     """
 
@@ -80,6 +81,7 @@ class Customization(NamedTuple):
     frozen: tuple[tuple[Architecture, FrozenParameters], ...] = ()
     trees: tuple[tuple[tuple[str, Architecture], ParameterTree], ...] = ()
     disagreement_sample: int = 0
+    uniform_start: bool = False
     models: ModelCache = ModelCache(None)
 
     @classmethod

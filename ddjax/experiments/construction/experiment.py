@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
 import jax
+import numpy as np
 
 from ddjax import data
 from ddjax.algorithms import ALGORITHMS
@@ -266,6 +267,8 @@ def _build_resolved(
     problem, groups = _customize_task(effective, problem, facts, groups)
     if get_conventions(settings).samples_disagreement and not isinstance(effective, ObjectiveSettings):
         groups = _customize_groups(groups, disagreement_sample=_DISAGREEMENT_SAMPLE)
+    if get_conventions(settings).uniform_start or isinstance(effective, ObjectiveSettings):
+        groups = _customize_groups(groups, uniform_start=True)
     resolved = _with_default_views(resolved, problem, facts, groups)
     effective = resolved.settings
     problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
@@ -566,9 +569,22 @@ def current_input_digest(settings: Settings) -> str:
         return inputs.digest_inputs(dataset, inputs.load_reference(settings, dataset), topology)
 
 
+def load_reference_labels(experiment: Experiment) -> np.ndarray:
+    """Divide the data again to get the labels of the reference set, which the problem hides from algorithms."""
+    settings = experiment.resolved.settings
+    labelled = dataclasses.replace(settings, split_options=(*settings.split_options, ("reference_labels", True)))
+    if settings.reference_dataset and "reference_dataset" in experiment.resolved.used:
+        raise InputError("the reference set has labels only if it is split from the training data")
+    with execution.precision_scope(settings):
+        problem, facts = inputs.prepare_inputs(labelled, experiment.topology, 1, experiment.resolved)
+    if facts["digest"] != experiment.facts["digest"]:
+        raise InputError("the labels of the reference set are unknown, because the data changed when read again")
+    return np.asarray(problem.y[:0] if problem.reference_labels is None else problem.reference_labels)
+
+
 def _runs_users_code(settings: Settings) -> bool:
-    """Return whether a round runs an algorithm, a mixer, an attack, a compressor or a selection rule of the user's."""
+    """Return whether a round runs an algorithm, a mixer, an attack, a compressor or another rule of the user's."""
     fields = builtin_fields(Settings)
-    names = ("algorithm", "mixing", "liars", "compressor", "client_selection")
+    names = ("algorithm", "consensus", "mixing", "liars", "compressor", "client_selection")
     specs = [(cast(Registry, fields[name].registry), spec) for name in names if (spec := getattr(settings, name))]
     return any((entry := registry.parse(spec).entry) is not registry.own.get(entry.name) for registry, spec in specs)

@@ -1,15 +1,20 @@
 """The settings with which the authors of each algorithm run it, for `--recommended`."""
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.backend.memo import compute_once
+from ddjax.errors import InputError
+from ddjax.experiments.construction.factory import build_run_topology
 from ddjax.experiments.construction.inputs import load_device_dataset
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.presets import resolve_preset
+from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings, list_given_names, select_fields
+from ddjax.mixing import weighted_average
 
 
 def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, Any]:
@@ -25,11 +30,27 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
     for name, value in values.items():
         if name in fixed:
             continue
-        if not (isinstance(value, dict) and "min_classes" in value):
+        if isinstance(value, dict) and "first_suitable" in value:
+            if rule := _choose_rule(settings, value["first_suitable"]):
+                chosen[name] = rule
+        elif not (isinstance(value, dict) and "min_classes" in value):
             chosen[name] = value
         elif _count_classes(settings) >= value["min_classes"]:
             chosen[name] = value["value"]
     return chosen
+
+
+def _choose_rule(settings: Settings, names: Sequence[str]) -> str:
+    """Return the first of these consensus rules that suits the graph and the reference set; empty if none does."""
+    resolved = resolve_settings(dataclasses.replace(settings, seed=0))  # so that all seeds get the same rule
+    try:
+        topology = build_run_topology(resolved, weighted_average())
+    except InputError:  # reported when the run is built, unless a sweep excludes it
+        return ""
+    for rule in map(find_rule, names):
+        if (rule.handles_unknown or settings.reference_known == 1) and not rule.can_oscillate(topology):
+            return rule.name
+    return ""
 
 
 def _resolve_recommended(settings: Settings) -> dict[str, Any]:

@@ -7,10 +7,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.algorithms import CONSENSUS
+from ddjax.algorithms.consensus.operations import RuleOutline, outline_rule
+from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
 from ddjax.backend.footprint import matmul_flops
+from ddjax.backend.mistakes import explain_mistakes
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import Profile
-from ddjax.experiments.options.resolution import ResolvedSettings
+from ddjax.experiments.options.resolution import ResolvedSettings, select_entry
 from ddjax.learning import Population
 from ddjax.models import MODELS
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
@@ -43,18 +47,32 @@ def build_timing(
         radio_watts=table(lambda profile: profile.radio_watts),
         links=problem.network.ends(np.ones(links.shape)) if len(links.shape) == 1 else None,
         digest=table(lambda profile: digest / profile.gflops / 1e9),
-        order=stage_order(resolved),
+        order=stage_order(resolved, _outline_consensus(resolved, problem, population)),
         jitter=table(lambda profile: profile.jitter) if any(np.any(p.jitter) for p in profiles.values()) else None,
     )
 
 
-def stage_order(resolved: ResolvedSettings) -> tuple[str, ...]:
-    """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
+def _outline_consensus(resolved: ResolvedSettings, problem: Problem, population: Population) -> RuleOutline | None:
+    """Trace the run's consensus rule; return `None` if its algorithm has none."""
     entry, settings, _ = resolved
+    if "consensus" not in entry.names:
+        return None
+    rule = find_rule(select_entry(settings.consensus, CONSENSUS))
+    parameters = {argument: getattr(settings, name) for argument, name in rule.settings.items()}
+    parameters[STEP_SIZE] = settings.consensus_step_size or 0.5  # the default depends on the graph, but is never 0
+    size = len(problem.reference)
+    shape = population.size, size, population.outputs_count(problem)
+    with explain_mistakes():
+        return outline_rule(rule, parameters, shape, min(settings.reference_batch_size or size, size))
+
+
+def stage_order(resolved: ResolvedSettings, rule: RuleOutline | None = None) -> tuple[str, ...]:
+    """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
+    entry = resolved.entry
     if "client_fraction" in entry.names or entry.traits & {"reference_at_server", "server_first"}:
         return SERVER_FIRST
     # Steps before the first exchange are an option only where the exchange precedes the local steps.
-    first = "warmup_steps" in entry.names or ("consensus" in entry.names and settings.consensus == "neighbors")
+    first = "warmup_steps" in entry.names or (rule and rule.mixes_first)
     return COMMUNICATION_FIRST if first or "teaches_first" in entry.traits else LOCAL_STEPS_FIRST
 
 
@@ -98,6 +116,6 @@ def count_device_flops(
     distills_apart_from_steps = "distillation_epochs" in used or "digests" in entry.traits
     if distills_apart_from_steps:
         return examples * step_flops, batch * forward, batch * settings.distillation_epochs * step_flops
-    teaches = settings.consensus == "neighbors" or "teaches_first" in entry.traits
-    teaching_flops = batch * forward if teaches else 0 * forward
-    return (examples + batch) * step_flops, teaching_flops, 0 * forward
+    rule = _outline_consensus(resolved, problem, population)
+    predictions = max(rule.predictions if rule else 0, int("teaches_first" in entry.traits))
+    return (examples + batch) * step_flops, predictions * batch * forward, 0 * forward

@@ -7,6 +7,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.algorithms import CONSENSUS
+from ddjax.algorithms.consensus.round import FURTHER_ARRAY
 from ddjax.algorithms.methods.operations import COMPRESSED
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
 from ddjax.backend.unstable import open_program
@@ -106,6 +108,7 @@ def count_decisions(experiment: Experiment) -> int:
 def _describe_content(experiment: Experiment, kind: str, batch: int, compressed: bool) -> str:
     """Describe what a message of type `kind` contains, using the descriptions that the algorithm or mixer provides."""
     entry, settings, _ = experiment.resolved
+    kind, _, number = kind.partition(FURTHER_ARRAY)
     mixing = MIXERS.parse(settings.mixing).entry
     mixed = bool(entry.mixes) and kind in mixing.contents and (kind == "value" or kind not in entry.contents)
     task = experiment.population.groups[0].learner.task
@@ -121,6 +124,8 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
         "logits": f"logits of {outputs:,} classes{places}" if classes else "predictions",
     }
     quantity = "{batch} {decisions}" if entry.mixes == "soft_decisions" else entry.mixes
+    if not CONSENSUS.is_builtin(settings.consensus):
+        quantity = f"array {number or 1} of {settings.consensus}, on {{batch}} reference examples"
     texts = {"value": quantity or "value"} | dict(entry.contents)
     contents = {name: text.format(**words) for name, text in texts.items()}
     if mixed:

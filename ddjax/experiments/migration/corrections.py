@@ -20,6 +20,7 @@ from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import OPTIMIZERS
+from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.registry import Registry
@@ -84,6 +85,12 @@ def _has_sharded_server_model(run: Mapping[str, Any]) -> bool:
     if entry and (entry.offers != "parameters" or entry.mixes or "topology" in entry.names or "pooled" in entry.traits):
         return False
     return run["accelerators"] > 1
+
+
+def _steps_after_robust_mixing(run: Mapping[str, Any]) -> bool:
+    entry = MIXERS.own.get(run["mixing"].partition(":")[0])
+    is_affected = entry is None or entry.rule or entry.name in ("adaptive", "clipped_gossip")
+    return bool(run["algorithm"] == "distillation" and run["consensus"] == "gradient" and is_affected)
 
 
 def _with_revisions(runs: Runs, *revisions: int) -> Runs:
@@ -277,6 +284,13 @@ _CORRECTIONS[8] = [
         lambda runs: _uses_own_code([*filter(_has_sharded_server_model, _with_revisions(runs, 7))], "models", MODELS),
         "if its model's predictions depend on their batch, the server's model got too low a score, because each core "
         "or accelerator evaluated only a few examples",
+    ),
+]
+_CORRECTIONS[9] = [
+    (
+        lambda runs: any(map(_steps_after_robust_mixing, runs)),
+        "if its devices have more than two neighbours, the estimates of distillation could explode under a robust "
+        "aggregation rule or your own mixer",
     ),
 ]
 

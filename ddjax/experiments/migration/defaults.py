@@ -83,9 +83,7 @@ def describe_conventions(conventions: Conventions) -> str:
     if conventions == Conventions():
         return ""
     release = _find_release(conventions)
-    return (
-        f"note: the stored sweep keeps the defaults of ddjax {release} for the learning rate and for reading its data"
-    )
+    return f"note: the stored sweep keeps the defaults of ddjax {release} for its algorithms and for reading its data"
 
 
 def name_relevant_defaults(config: Mapping[str, Any]) -> dict[str, str]:
@@ -101,6 +99,9 @@ def name_relevant_defaults(config: Mapping[str, Any]) -> dict[str, str]:
             rules["ddjax defaults for optimizers"] = str(conventions.rate_basis != "task")
         elif data.get("task") != "classification" or math.prod(inputs.get("shape", ())) > 32 * 32 * 3:
             rules["ddjax defaults for SGD"] = conventions.rate_basis
+    flags = config.get("flags", {})
+    if flags.get("algorithm") in ("distillation", "async_distillation") and flags.get("consensus") == "gradient":
+        rules["ddjax defaults for the start of estimates"] = str(conventions.uniform_start)
     return rules
 
 

@@ -1,9 +1,9 @@
 """The default weight of the distillation loss, which has Polyak's limit, and is smaller if images are augmented."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.settings import Settings
@@ -25,8 +25,7 @@ def apply_default_weight(settings: Settings, present: Collection[str]) -> Settin
     if settings.algorithm.partition(":")[0] not in ALGORITHMS:  # reported when the settings are checked
         return settings
     entry = ALGORITHMS.parse(settings.algorithm).entry
-    is_builtin = any(entry.build is builtin.build for builtin in ALGORITHMS.own.values())
-    if not is_builtin or "distillation_weight" not in entry.names:
+    if not _is_builtin(entry) or "distillation_weight" not in entry.names:
         return settings
     # A sweep records this preset even if it has its own weight, because its absence marks an earlier release.
     limit = resolve_preset(LIMIT_PRESET, 1.0) if "polyak_limit" in entry.names else 0.0
@@ -43,6 +42,16 @@ def apply_default_weight(settings: Settings, present: Collection[str]) -> Settin
     if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
         changes["distillation_weight"] = resolve_preset(PRESET, _WEIGHT_WITH_AUGMENTATION)
     return replace_settings(settings, changes) if changes else settings
+
+
+def _is_builtin(entry: AlgorithmEntry) -> bool:
+    return any(entry.build is builtin.build for builtin in ALGORITHMS.own.values())
+
+
+def is_own_distillation(algorithm: str) -> bool:
+    """Return whether a specification names a user's algorithm that distills."""
+    entry = ALGORITHMS.parse(algorithm).entry
+    return not _is_builtin(entry) and (entry.offers == "soft_decisions" or "distillation_weight" in entry.names)
 
 
 def misses_default_limit(settings: Settings) -> bool:
@@ -75,3 +84,29 @@ def describe_applied_weights(runs: Iterable[Settings]) -> list[str]:
         weights.setdefault(bool(settings.polyak_limit), {})[f"{settings.distillation_weight:g}"] = None
     advice = {True: "", False: "; with SGD, --polyak_limit=1 adds it"}
     return [f"note: runs use {describe_weight_rule([*values], rule)}{advice[rule]}" for rule, values in weights.items()]
+
+
+def describe_missed_settings(
+    runs: Sequence[Mapping[str, Any]], given: Collection[str], own: Collection[str]
+) -> list[str]:
+    """Return a warning for each of the `own` algorithms that distills with another loss than the rest of a sweep.
+
+    Args:
+      runs: the values of each run's settings, with `None` for those that it does not use.
+      given: names of the settings that the user gave for the whole sweep.
+      own: specifications of the user's algorithms that distill.
+    """
+    warnings = []
+    for algorithm in own:
+        remedies = []
+        for name in ("distillation_weight", "divergence", "polyak_limit"):
+            default = getattr(Settings, name)
+            mine = {run[name] for run in runs if run["algorithm"] == algorithm}
+            others = {run[name] for run in runs if run["algorithm"] not in own} - {None, default}
+            if mine == {None} and (others or name in given):
+                remedies.append(f"add {name!r} to `uses` in its entry")
+            if mine <= {None, default} and others and name not in given:
+                remedies.append(f"give --{name}={min(others)}")
+        if remedies:
+            warnings.append(f"{algorithm} does not get the sweep's distillation loss; {', and '.join(remedies)}")
+    return warnings

@@ -15,7 +15,8 @@ import numpy as np
 import optax
 from flax import linen, nnx
 
-from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
+from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
+from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.data import DATASETS
 from ddjax.data.readers.memory import wrap_dataset
 from ddjax.errors import InputError
@@ -233,6 +234,7 @@ class ObjectNames:
             kind = "schedule"
         namers: dict[str, Callable[[Any], str]] = {
             "algorithm": self._name_algorithm,
+            "consensus": self._name_consensus,
             "dataset": self._name_dataset,
             "reference_dataset": functools.partial(self._name_dataset, private=False, reference=True),
             "extra_test": functools.partial(self._name_dataset, private=False),
@@ -246,7 +248,7 @@ class ObjectNames:
             "loss_function": self._name_loss,
             "frozen": self._name_frozen,
         }
-        if kind not in namers or (kind == "algorithm" and not callable(value)):
+        if kind not in namers or (kind in ("algorithm", "consensus") and not callable(value)):
             return value
         # One object has one name, even if it is both the dataset and the reference dataset.
         key = "" if kind in ("dataset", "reference_dataset", "extra_test") else kind, id(value)
@@ -366,6 +368,10 @@ class ObjectNames:
         if not isinstance(entry, AlgorithmEntry):
             raise InputError(f"algorithm takes a name, or a function with the decorator @ddjax.method; got {entry!r}")
         return self._add(ALGORITHMS, dataclasses.replace(entry, name=self._free_name(entry.name)), entry)
+
+    def _name_consensus(self, consensus: Any) -> str:
+        rule = find_rule(consensus)
+        return self._add(CONSENSUS, dataclasses.replace(rule, name=self._free_name(rule.name)), rule)
 
     def _name_dataset(self, data: Any, private: bool = True, reference: bool = False) -> str:
         with torch_state():

@@ -114,7 +114,7 @@ def replace_settings(settings: Any, values: Mapping[str, Any]) -> Any:
 
 @contextlib.contextmanager
 def offer_parameters(keywords: Mapping[str, Any]) -> Iterator[None]:
-    """Within this `with` block, also accept the parameters of algorithms that the keywords pass as objects."""
+    """Within this `with` block, also accept the parameters of entries that the keywords pass as objects."""
     token = _offered.set((*_offered.get(), *_find_entries(keywords)))
     try:
         yield
@@ -124,7 +124,7 @@ def offer_parameters(keywords: Mapping[str, Any]) -> Iterator[None]:
 
 def _find_entries(value: Any) -> list[ConfiguredEntry]:
     if hasattr(value, "items"):
-        value = [item for name, item in value.items() if name in ("algorithm", "grid")]
+        value = [item for name, item in value.items() if name in (*_SELECTING, "grid")]
     if isinstance(value, list | tuple):
         return [entry for item in value for entry in _find_entries(item)]
     entries = [value, *(named.entry for named in bound_objects(value))]

@@ -336,7 +336,8 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
             yield f"--{name} does not work with {settings.algorithm}, because {reason}"
     for key, field in select_parameters(settings).items():
         if key in resolved.used and getattr(settings, key) is None:
-            problem = f"the parameter {field.name} of {settings.algorithm} has no default"
+            owners = (entry.name for entry, _ in list_selected_entries(vars(settings)) if field.name in entry.declared)
+            problem = f"the parameter {field.name} of {next(owners, settings.algorithm)} has no default"
             yield f"{problem} (None does not count as one); give --{field.name}"
     yield from _find_server_conflicts(resolved)
     if resolved.entry.sends and "mixing" in idle and settings.mixing != "average":

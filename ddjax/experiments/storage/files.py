@@ -7,7 +7,7 @@ import os
 import re
 import socket
 import uuid
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
@@ -30,6 +30,12 @@ def csv_text(rows: Iterable[Mapping[str, Any]]) -> str:
             writer.writeheader()
         writer.writerow({name: escape_formula(value) for name, value in row.items()})
     return text.getvalue()
+
+
+def align_columns(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Give each row the columns of all rows; a missing value becomes an empty text."""
+    columns = dict.fromkeys((name for row in rows for name in row), "")
+    return [{**columns, **row} for row in rows]
 
 
 def escape_formula(value: Any) -> Any:

@@ -317,9 +317,15 @@ class RunFolder:
         """Append one evaluation: `row` to `metrics.csv`, and the rows `devices` (one per device) to `devices.csv`."""
         if self._writes:
             self._require_tables()
-            _append_rows(self._metrics, [row])
+            self._last_row_start = _append_rows(self._metrics, [row])
             _append_rows(self._devices, devices)
             self._has_rows = True
+
+    def amend(self, row: dict) -> None:
+        """Replace the row that `add` has just appended to `metrics.csv`."""
+        if self._writes:
+            truncate_file(self._metrics, self._last_row_start)
+            self._last_row_start = _append_rows(self._metrics, [row])
 
     def replace_last(self, row: dict, devices: Sequence[dict]) -> None:
         """Replace the rows of the last evaluation with `row` in `metrics.csv` and with `devices` in `devices.csv`."""
@@ -360,8 +366,8 @@ def _read_rows(path: Path) -> list[dict[str, str]]:
     raise InputError(f"cannot resume: {str(path)!r} is missing or damaged")
 
 
-def _append_rows(path: Path, rows: Sequence[dict]) -> None:
-    """Append rows to a CSV file; write a header if the file is new, and add any columns that an existing file lacks."""
+def _append_rows(path: Path, rows: Sequence[dict]) -> int:
+    """Append rows to a CSV file, with the header or the columns that it lacks; return the offset of the first row."""
     with errors_with_filename(path):
         with path.open("a+", newline="") as file:
             file.seek(0)
@@ -373,7 +379,9 @@ def _append_rows(path: Path, rows: Sequence[dict]) -> None:
             writer = csv.DictWriter(file, columns, restval="")
             if file.tell() == 0:
                 writer.writeheader()
+            start = file.tell()
             writer.writerows({name: escape_formula(value) for name, value in row.items()} for row in rows)
+    return start
 
 
 def _round_offsets(path: Path, head: bytes) -> dict[float, int]:

@@ -32,7 +32,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.configs import holds_sweep, read_config
-from ddjax.experiments.storage.files import csv_text
+from ddjax.experiments.storage.files import align_columns, csv_text
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.trained.code import check_included_files, match_trained_model, warn_of_changed_model
 from ddjax.experiments.trained.models import TrainedModels, channels_first
@@ -121,8 +121,7 @@ class TrainedRun:
 
         if not self._contents:
             return pd.read_csv(self.path / "metrics.csv")
-        columns = dict.fromkeys((name for row in self._contents.rows for name in row), "")
-        return pd.read_csv(io.StringIO(csv_text(columns | row for row in self._contents.rows)))
+        return pd.read_csv(io.StringIO(csv_text(align_columns(self._contents.rows))))
 
     @functools.cached_property
     def summary(self) -> dict[str, Any]:

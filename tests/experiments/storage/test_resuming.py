@@ -81,7 +81,11 @@ def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch,
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "name", "fault"),
-    [("9ea86058", "fedbuff", "under the square root"), ("ff833ea3", "adaptive", "did not adapt its weights")],
+    [
+        ("9ea86058", "fedbuff", "under the square root"),
+        ("ff833ea3", "adaptive", "did not adapt its weights"),
+        ("535a9e15", "median", "could explode"),
+    ],
 )
 def test_a_stored_run_continues_without_its_fault_and_says_so(tmp_path, monkeypatch, capsys, commit, name, fault):
     run = copied(commit, f"train/{name}", tmp_path)

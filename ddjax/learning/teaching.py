@@ -1,0 +1,85 @@
+"""Soft decisions that devices compute before their local steps, and weights for the targets of these steps.
+
+Both give `options` for `Population.train`.
+"""
+
+import inspect
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.learning.objective import DeviceObjective
+from ddjax.learning.population import Population
+from ddjax.learning.proxy import get_proxies, proxy_population
+from ddjax.learning.reference_phase import map_devices
+from ddjax.stacked import without_statistics
+from ddjax.types import Device, Learner
+
+Options = list[dict[str, Any]]
+
+
+def predict_for_training(
+    population: Population, key: jax.Array, devices: tuple[Device, ...], x: jax.Array
+) -> tuple[jax.Array, Options]:
+    """Return the soft decisions `[N, b, K]` that the devices send, and what their next step on `x` can reuse.
+
+    Models with BatchNorm use the batch statistics of `x`, because their running statistics lag behind.
+    """
+    senders = proxy_population(population)
+    devices = get_proxies(devices)
+    options: Options = [{} for _ in devices]
+
+    def decide(learner: Learner, shared: tuple, device: Device, n: jax.Array) -> tuple[Device, jax.Array]:
+        return device, learner.training_decisions(device.params, *shared)
+
+    def decide_and_record(objective: DeviceObjective, x: jax.Array, carry: tuple, device: Device) -> tuple:
+        return carry, objective.record_pass(device.params, x)
+
+    params = [device.params for device in devices]
+    if len(jax.tree.leaves(without_statistics(params))) < len(jax.tree.leaves(params)):
+        return map_devices(senders, decide, (x, key), devices)[1], options
+    objectives = [_find_reusing_objective(population, group.learner) for group in population.groups]
+    if not all(objectives):
+        return senders.predict(devices, x), options
+    parts = []
+    for group, objective, stacked, keywords in zip(population.groups, objectives, devices, options, strict=True):
+        _, (decisions, keywords["recorded"]) = group.map(partial(decide_and_record, objective), x, (), stacked)
+        parts.append(decisions)
+    return jnp.concatenate(parts), options
+
+
+def _find_reusing_objective(population: Population, learner: Learner) -> Any:
+    """Return the learner's `DeviceObjective` if its only step would repeat the forward pass; otherwise `None`."""
+    # A wrapper may take the gradient at other parameters. The first of several steps would need its own program.
+    objective = getattr(learner.gradient, "__self__", None)
+    if not isinstance(objective, DeviceObjective) or population.local_steps > 1 or population.local_epochs:
+        return None
+    return None if objective.micro_batch or objective.model.is_random or objective.shares_pass else objective
+
+
+def weigh_targets(
+    population: Population,
+    devices: tuple[Device, ...],
+    x: jax.Array,
+    targets: jax.Array,
+    weights: jax.Array,
+    options: Options,
+) -> tuple[jax.Array, Options]:
+    """Return the targets `[N, b, K]` and the options with which the examples `x` count with the `weights` `[N, b]`."""
+    if not takes_target_weights(population):  # a device's own soft decisions teach it nothing
+        own = population.predict(devices, x)
+        return own + weights[..., None] * (targets - own), options
+    pairs = zip(options, population.members(), strict=True)
+    return targets, [keywords | {"target_weights": weights[members]} for keywords, (_, members) in pairs]
+
+
+def takes_target_weights(population: Population) -> bool:
+    """Return whether all learners take the keyword `target_weights`, which a user's learner may lack."""
+    try:
+        for group in population.groups:
+            inspect.signature(group.learner.gradient).bind_partial(target_weights=None)
+    except TypeError:
+        return False
+    return True
