@@ -63,7 +63,10 @@ def async_distillation(
 
         z_n ← (Σ_{m ≠ n} W[n, m] z_m + ζ s_n) / (1 − W[n, n] + ζ)
 
-    This update has the same fixed point as `distillation` with the rule `gradient`. The update is a convex combination,
+    A device's first job on an example teaches nothing and sets `z_n ← s_n`, unless the population has a
+    `uniform_start`. Until then, the neighbours have a uniform copy.
+
+    The update has the same fixed point as `distillation` with the rule `gradient`. It is a convex combination,
     so it is stable for every `ζ` and every delay. A round ends just before any device finishes a second job, so a round
     takes about as long as one job of the fastest device. `Problem.timing` gives the speeds of the devices.
 

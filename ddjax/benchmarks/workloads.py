@@ -180,7 +180,8 @@ def build_algorithm(work: str, case: Case, learning_rate: Any = LEARNING_RATE) -
         groups.append(
             Group(measured, size, case.device_chunk or choose_chunk_size(name, inner, bool(case.reference_batch_size)))
         )
-    population = Population(groups, case.batch_size, local_epochs=int(work == "fedavg"))
+    # The estimates start as in the baselines, so that all implementations compute the same numbers.
+    population = Population(groups, case.batch_size, local_epochs=int(work == "fedavg"), uniform_start=True)
     if work == "reference_pass":
         return reference_passes(population, case.reference_batch_size or 0)
     if work == "distillation":

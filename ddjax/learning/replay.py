@@ -18,7 +18,7 @@ def call_with_activations(
     multiplications XLA then removes. The derivatives stay the same. Images and sequences are too large to keep.
     """
     traced, shapes = jax.make_jaxpr(function, return_shape=True)(params, x)
-    program = unstable.open_program(traced)
+    program: Any = unstable.open_program(traced)
     inputs = [*unstable.list_constants(traced), *jax.tree.leaves((params, x))]
     values = dict(zip([*program.constvars, *program.invars], inputs, strict=True))
     activations: list[jax.Array] = []
@@ -31,7 +31,7 @@ def call_with_activations(
                 result = _substitute(result, recorded[len(activations)]) if recorded else result
                 activations.append(result)
             values[variable] = result
-    outputs = [getattr(out, "val", None) if unstable.is_literal(out) else values[out] for out in program.outvars]
+    outputs = [out.val if unstable.is_literal(out) else values[out] for out in program.outvars]
     return jax.tree.unflatten(jax.tree.structure(shapes), outputs), activations
 
 

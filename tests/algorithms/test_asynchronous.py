@@ -205,13 +205,17 @@ def test_async_distillation_is_the_event_loop(graph, product):
         return rows, z[:, rows].copy()
 
     jobs = [begin(n) for n in range(DEVICES)]
+    seen = np.zeros(z.shape[:2], bool)
     for round, _, devices in finish_in_order([duration(n, 0, sent[n]) for n in range(DEVICES)]):
         for n in devices:
             rows, copies = jobs[n]
             for batch in drawn_batches(keys_of(round).train, problem, STEPS)[n]:
-                models[n], s = sgd_step(models[n], x[batch], y[batch], reference[rows], np.tensordot(W[n], copies, 1))
+                models[n], s = sgd_step(
+                    models[n], x[batch], y[batch], reference[rows], np.tensordot(W[n], copies, 1), seen[n, rows]
+                )
             neighbours = sum(W[n, m] * copies[m] for m in range(DEVICES) if m != n)
-            z[n, rows] = (neighbours + STEP * s) / (1 - W[n, n] + STEP)
+            z[n, rows] = np.where(seen[n, rows, None], (neighbours + STEP * s) / (1 - W[n, n] + STEP), s)
+            seen[n, rows] = True
         for n in devices:
             jobs[n] = begin(n)
     close((joined(last.devices[0].params), last.estimate), (np.stack(models), z), 1e-9)

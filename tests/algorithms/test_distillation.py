@@ -25,7 +25,9 @@ from ddjax.errors import InputError
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("consensus", "local_steps"), [("gradient", 3), ("tracking", 1), ("neighbors", 3)])
+@pytest.mark.parametrize(
+    ("consensus", "local_steps"), [("gradient", 3), ("tracking", 1), ("fresh_tracking", 1), ("neighbors", 3)]
+)
 def test_distillation_is_the_paper_pseudocode_in_numpy(consensus, local_steps):
     problem = small_problem("barabasi_albert:2")
     algorithm = make_distillation(make_learners(local_steps=local_steps), consensus)
@@ -37,19 +39,22 @@ def test_distillation_is_the_paper_pseudocode_in_numpy(consensus, local_steps):
     models = list(joined(states[0].devices[0].params))
     z = np.full((DEVICES, len(reference), CLASSES), 1 / CLASSES)
     previous = z.copy()
+    seen = np.full(len(reference), consensus != "gradient")
 
-    def step(model, rows, b, target):
-        return sgd_step(model, x[rows], y[rows], reference[b], target)
+    def step(model, rows, b, target, taught):
+        return sgd_step(model, x[rows], y[rows], reference[b], target, taught)
 
     def predict(model, b):
         return softmax(logits(model, reference[b]))
 
     for t in range(count):
         drawn = Drawn(jax.random.fold_in(jax.random.key(7), t), problem, local_steps)
-        distillation_round(models, z, previous, w, drawn.reference, drawn.private, step, predict, consensus, STEP)
+        distillation_round(models, z, previous, seen, w, drawn.reference, drawn.private, step, predict, consensus, STEP)
 
     close(joined(state.devices[0].params), np.array(models), 1e-4)
-    if consensus != "neighbors":
+    if consensus == "fresh_tracking":
+        close(state.tables["c"], z - previous, 1e-4)
+    elif consensus != "neighbors":
         close(state.estimate, z, 1e-4)
 
 
@@ -66,17 +71,20 @@ def test_devices_that_know_a_part_of_the_reference_set_are_a_loop_in_which_they_
     owned = [{i: np.asarray(problem.reference[i], float) for i in np.flatnonzero(holders[n])} for n in range(DEVICES)]
     z = np.full((DEVICES, len(problem.reference), CLASSES), 1 / CLASSES)
     previous = z.copy()
+    seen = np.full(len(problem.reference), consensus != "gradient")
     for t in range(20):
         drawn = Drawn(jax.random.fold_in(jax.random.key(7), t), problem)
         change = np.zeros_like(z)
         for n in range(DEVICES):
             rows, b = drawn.private[n][0], [i for i in drawn.reference if i in owned[n]]
             public, targets = (np.array([owned[n][i] for i in b]), np.clip(z[n, b], 0, 1)) if b else (None, None)
-            models[n], s = sgd_step(models[n], x[rows], y[rows], public, targets)
+            models[n], s = sgd_step(models[n], x[rows], y[rows], public, targets, seen[b])
             if b:
+                z[n, b] = np.where(seen[b, None], z[n, b], s)
                 shares = DEVICES / holders[:, b].sum(0)[:, None]
                 change[n, b] = STEP * (s - z[n, b]) if consensus == "gradient" else shares * (s - previous[n, b])
                 previous[n, b] = s
+        seen[drawn.reference] = True
         old = z.copy()
         for n in range(DEVICES):
             for i in drawn.reference:
@@ -189,8 +197,10 @@ def test_tracking_and_complete_neighbors_reach_the_exact_mean():
 def test_schedules_follow_the_rounds():
     """ζ is 0, then 1 from round 2 on; η is halved each round, for any number of local steps."""
     problem, population = small_problem(), make_learners()
-    _, never = rounds(make_distillation(population, step=0.0), problem, 4)
-    _, later = rounds(make_distillation(population, step=lambda t: jnp.where(t < 2, 0.0, 1.0)), problem, 4)
+    _, never = rounds(make_distillation(population, step=0.0, reference_batch_size=20), problem, 4)
+    _, later = rounds(
+        make_distillation(population, step=lambda t: jnp.where(t < 2, 0.0, 1.0), reference_batch_size=20), problem, 4
+    )
     close(never[2], later[2], 0)
     assert not np.allclose(never[3].estimate, later[3].estimate)
 

@@ -40,7 +40,7 @@ def test_the_program_prints_what_the_page_shows_and_gives_the_numbers_of_ddjax(c
     problem = ddjax.Problem(**data, private_indices=private, private_counts=counts, network=ring)
     model = ddjax.build_model("linear", (page["D"],), page["K"])
     learner = ddjax.supervised_learner(model, optax.sgd(page["eta"]), distillation_weight=page["rho"])
-    population = ddjax.Population([ddjax.Group(learner, devices)], BATCH)
+    population = ddjax.Population([ddjax.Group(learner, devices)], BATCH, uniform_start=True)
     algorithm = ddjax.distillation(
         population, ddjax.weighted_average(), reference_batch_size=REFERENCE_BATCH, consensus_step_size=page["zeta"]
     )

@@ -14,14 +14,14 @@ from testlib.commands import FAST, call, one_line, rows, sweep
 from testlib.small import DEVICES, matrix_of, one_round
 
 import ddjax
-from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
+from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.mixing import MIXERS
 from ddjax.networks import as_network, build_topology
-from ddjax.registry import ConfiguredEntry, atomic_registration
+from ddjax.registry import atomic_registration
 from ddjax.testing import check_algorithm, check_mixer
 
 HERE = Path(__file__).parent
@@ -230,11 +230,6 @@ def test_a_changed_file_is_another_run_and_another_sweep(tmp_path, capsys):
     assert "cannot resume: the included file mine.py has changed" in capsys.readouterr().err
     assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 2
     assert "the included file mine.py has changed" in capsys.readouterr().err
-
-
-def test_consensus_takes_no_further_forms():
-    with pytest.raises(InputError, match="accepts no further entries"):
-        CONSENSUS.add(ConfiguredEntry("mine", lambda: "mine"))
 
 
 def test_help_shows_what_is_included(capsys):

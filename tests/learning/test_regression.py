@@ -1,5 +1,6 @@
 """Numbers to predict, and double precision: against NumPy, the closed form and least squares."""
 
+import dataclasses
 import json
 import shutil
 
@@ -79,7 +80,8 @@ def distance(found, expected):
 @pytest.mark.parametrize("consensus", ["gradient", "tracking", "neighbors"])
 def test_distillation_of_numbers_is_the_pseudocode_in_numpy(consensus):
     problem = make_problem("barabasi_albert:2", OUTPUTS)
-    state, states = rounds(make_distillation(make_learners(problem), consensus), problem, 20)
+    population = dataclasses.replace(make_learners(problem), uniform_start=True)
+    state, states = rounds(make_distillation(population, consensus), problem, 20)
 
     x, y, public = (np.asarray(a) for a in (problem.x, problem.y, problem.reference))
     w = np.asarray(problem.network.dense())

@@ -69,7 +69,7 @@ def follow(model, x, error):
     return model - RATE * error.T @ with_bias(x) / len(x)
 
 
-def sgd_step(model, x, y, reference=None, target=None):
+def sgd_step(model, x, y, reference=None, target=None, taught=None):
     """One step of softmax regression on the distillation-regularized loss, and the soft decisions on `reference`."""
     new, s = follow(model, x, softmax(logits(model, x)) - np.eye(CLASSES)[y]), None
     if reference is not None:
@@ -78,7 +78,9 @@ def sgd_step(model, x, y, reference=None, target=None):
         pull = 2 * (s - target)
         # The derivative of softmax: (diag(s) − s sᵀ) applied to the pull of the squared distance.
         error = WEIGHT * s * (pull - (s * pull).sum(-1, keepdims=True))
-        new = new + follow(model, reference, error) - model
+        taught = np.ones(len(s), bool) if taught is None else taught
+        if taught.any():
+            new = new + follow(model, reference[taught], error[taught]) - model
     return new, s
 
 
@@ -88,18 +90,26 @@ def step_on(problem):
     return lambda model, rows: sgd_step(model, x[rows], y[rows])[0]
 
 
-def distillation_round(models, z, previous, W, B, batches, step, predict, consensus, zeta):
+def distillation_round(models, z, previous, seen, W, B, batches, step, predict, consensus, zeta):
     """Distillation: `z[n]` is the estimate of device `n` for the mean soft decision of the network."""
     devices = range(len(models))
     if consensus == "neighbors":
         sent = [predict(model, B) for model in models]
         targets = [sum(W[n, m] * sent[m] for m in devices) for n in devices]
+    elif consensus == "fresh_tracking":
+        sent = [predict(model, B) for model in models]
+        z[:, B] = [sum(W[n, m] * (z[m, B] + sent[m] - previous[m, B]) for m in devices) for n in devices]
+        targets = np.clip(z[:, B], 0, 1)
     else:
         targets = [np.clip(z[n, B], 0, 1) for n in devices]
     s = [None for n in devices]
     for n in devices:
         for batch in batches[n]:  # on the private loss + ρ · distance of the soft decisions from the targets
-            models[n], s[n] = step(models[n], batch, B, targets[n])
+            models[n], s[n] = step(models[n], batch, B, targets[n], seen[B])
+    for place, example in enumerate(B):
+        if not seen[example]:
+            z[:, example] = [s[n][place] for n in devices]
+            seen[example] = True
     old = z.copy()
     for n in devices:
         if consensus == "gradient":
@@ -107,7 +117,7 @@ def distillation_round(models, z, previous, W, B, batches, step, predict, consen
         elif consensus == "tracking":
             z[n, B] = sum(W[n, m] * (old[m, B] + s[m] - previous[m, B]) for m in devices)
     for n in devices:
-        previous[n, B] = s[n]
+        previous[n, B] = sent[n] if consensus == "fresh_tracking" else s[n]
 
 
 def dsgd_round(models, W, batches, step):

@@ -203,7 +203,7 @@ def test_distance_of_averaging_counts_what_all_data_together_determine():
 
 
 @pytest.mark.second_tier("training")
-@pytest.mark.parametrize("consensus", ["tracking", "gradient", "neighbors"])
+@pytest.mark.parametrize("consensus", ["tracking", "fresh_tracking", "gradient", "neighbors"])
 def test_the_slowest_direction_shrinks_by_the_factor_said(consensus):
     """The recursion of coefficients as a loop in NumPy, on a ring, until one direction is left."""
     problem, weight, zeta = regression(), 0.7, 0.05
@@ -219,12 +219,14 @@ def test_the_slowest_direction_shrinks_by_the_factor_said(consensus):
     z = previous = np.zeros_like(theta)
     sizes = []
     for _ in range(6000):
+        if consensus == "fresh_tracking":
+            z, previous = matrix @ (z + theta - previous), theta
         target = matrix @ theta if consensus == "neighbors" else z
         step = np.einsum("npq,nq->np", equations.own, theta) - equations.sides[..., 0]
         step += weight * (theta - target) @ equations.shared
         if consensus == "gradient":
             z = matrix @ z + zeta * (theta - z)
-        else:
+        elif consensus == "tracking":
             z, previous = matrix @ (z + theta - previous), theta
         theta = theta - 2 * eta * step
         sizes.append(np.linalg.norm(theta - rest))

@@ -62,7 +62,7 @@ def test_all_static_graphs_are_covered():
     assert named == fixed - {"edges", "directed_edges", "graph"}
 
 
-@pytest.mark.parametrize("consensus", ["tracking", "gradient", "neighbors"])
+@pytest.mark.parametrize("consensus", ["tracking", "fresh_tracking", "gradient", "neighbors"])
 @pytest.mark.parametrize("eigenvalue", [0.9, -0.5, 1.0])
 def test_modes_shrink_as_predicted(consensus, eigenvalue):
     """The recursion of one mode as a loop: `θ ← θ − η (h θ + c (θ − z))`, with `z` as each form has it."""
@@ -70,6 +70,8 @@ def test_modes_shrink_as_predicted(consensus, eigenvalue):
     theta, z, previous, sizes = 1.0, 0.0, 0.0, []
     for _ in range(400):
         s = theta
+        if consensus == "fresh_tracking":
+            z, previous = eigenvalue * (z + s - previous), s
         target = eigenvalue * s if consensus == "neighbors" else z
         theta -= eta * (h * theta + c * (s - target))
         if consensus == "gradient":

@@ -99,14 +99,14 @@ class Round(ConsensusOperations):
         earlier_calls = self._calls.count("mix") - 1
         key = jax.random.fold_in(self._keys.mix, earlier_calls) if earlier_calls else self._keys.mix
         number = len(self._sent)
-        whole = self._mixer_states[number]
-        before = whole._replace(rows=jax.tree.map(self._read_rows, whole.rows))
+        mixer_state = self._mixer_states[number]
+        before = mixer_state._replace(rows=jax.tree.map(self._read_rows, mixer_state.rows))
         result = self._mixer.mix(key, message, before, self._network)
         if when is not None:
             silence = message, before, jax.tree.map(jnp.zeros_like, result[2])
             result = jax.tree.map(partial(jnp.where, when), result, silence)
         mixed, after, sent = result
-        self._mixer_states[number] = after._replace(rows=jax.tree.map(self._write_rows, whole.rows, after.rows))
+        self._mixer_states[number] = after._replace(rows=jax.tree.map(self._write_rows, mixer_state.rows, after.rows))
         self._sent.append(sent)
         return mixed
 

@@ -14,7 +14,7 @@ from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings, list_given_names, select_fields
-from ddjax.mixing import weighted_average
+from ddjax.mixing.average import weighted_average
 
 
 def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, Any]:

@@ -98,15 +98,19 @@ def describe_missed_settings(
     """
     warnings = []
     for algorithm in own:
-        remedies = []
+        unlisted = []
+        flags = []
         for name in ("distillation_weight", "divergence", "polyak_limit"):
             default = getattr(Settings, name)
             mine = {run[name] for run in runs if run["algorithm"] == algorithm}
             others = {run[name] for run in runs if run["algorithm"] not in own} - {None, default}
             if mine == {None} and (others or name in given):
-                remedies.append(f"add {name!r} to `uses` in its entry")
+                unlisted.append(repr(name))
             if mine <= {None, default} and others and name not in given:
-                remedies.append(f"give --{name}={min(others)}")
+                flags.append(f"--{name}={min(others)}")
+        remedies = [f"add {' and '.join(unlisted)} to `uses` in its entry"] if unlisted else []
+        if flags:
+            remedies.append(f"give {' and '.join(flags)}")
         if remedies:
             warnings.append(f"{algorithm} does not get the sweep's distillation loss; {', and '.join(remedies)}")
     return warnings

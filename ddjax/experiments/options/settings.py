@@ -753,7 +753,7 @@ class Settings:
     consensus: str = _distillation(
         "gradient",
         "Consensus rule, by which devices turn their neighbours' soft decisions (soft labels) into distillation "
-        "targets.",
+        "targets. Write your own with @ddjax.consensus_rule.",
         registry=CONSENSUS,
         is_self_explanatory=True,
     )

@@ -107,10 +107,14 @@ def test_a_clock_knows_when_a_server_answers():
 
     for name in ("fedavg", "fedprox", "scaffold", "ditto", "fedrep"):
         assert order(f"--algorithm={name}") == SERVER_FIRST
-    for name in ("fedmd", "server_distillation"):
-        assert order(f"--algorithm={name}") == COMMUNICATION_FIRST
-    assert order("--consensus=neighbors") == COMMUNICATION_FIRST
-    for name in ("dsgd", "ditto_neighbors", "deprl", "ds_fl", "kt_pfl", "fedct", "dynamic_averaging", "distillation"):
+    assert order("--algorithm=fedmd") == COMMUNICATION_FIRST
+    for flag, expected in {
+        "--algorithm=server_distillation": COMMUNICATION_FIRST,
+        "--consensus=neighbors": COMMUNICATION_FIRST,
+        "--consensus=gradient": LOCAL_STEPS_FIRST,
+    }.items():  # only a trace shows the order within a consensus rule
+        assert build(settings(*FAST, flag, "--clock=phones")).simulation.timing.order == expected
+    for name in ("dsgd", "ditto_neighbors", "deprl", "ds_fl", "kt_pfl", "fedct", "dynamic_averaging"):
         assert order(f"--algorithm={name}") == LOCAL_STEPS_FIRST
 
 

@@ -35,7 +35,7 @@ def test_distillation_gets_tracking_for_exact_messages_and_kl_for_many_classes(t
     np.savez(path := tmp_path / "many.npz", x=np.random.default_rng(0).normal(size=(600, 2)), y=np.arange(600) % 60)
     datasets = f"--dataset=synthetic_regression,digits,{path}"
     assert recommended("divergence", datasets) == ["squared_euclidean", "squared_euclidean", "kl"]
-    assert recommended("consensus", datasets) == ["tracking"] * 3
+    assert recommended("consensus", datasets) == ["fresh_tracking"] * 3
     assert recommended("consensus", "--mixing=median") == ["gradient"]
 
 
