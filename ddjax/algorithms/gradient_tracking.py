@@ -102,8 +102,7 @@ def gradient_tracking(population: Population, mixer: Mixer) -> Algorithm:
 
 
 _CONTENTS = {"value": "parameters and gradient estimate"}
+_TRAITS = {"penalizes", "corrects_drift"}
 ALGORITHMS.add(
-    AVERAGING(
-        "gradient_tracking", gradient_tracking, contents=_CONTENTS, traits={"penalizes"}, title="Gradient tracking"
-    )
+    AVERAGING("gradient_tracking", gradient_tracking, contents=_CONTENTS, traits=_TRAITS, title="Gradient tracking")
 )

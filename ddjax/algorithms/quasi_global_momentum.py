@@ -120,4 +120,8 @@ def _check_plain_sgd(learner: Learner, rate: float) -> None:
 
 
 _SETTINGS = {"learning_rate": "learning_rate", "momentum": "momentum"}
-ALGORITHMS.add(AVERAGING("quasi_global_momentum", quasi_global_momentum, settings=_SETTINGS, title="QG-DSGDm"))
+ALGORITHMS.add(
+    AVERAGING(
+        "quasi_global_momentum", quasi_global_momentum, settings=_SETTINGS, traits={"global_momentum"}, title="QG-DSGDm"
+    )
+)

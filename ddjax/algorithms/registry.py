@@ -67,6 +67,8 @@ TRAITS = {
     "if devices can miss a round.",
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
     "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",
+    "corrects_drift": "A gradient tracker accumulates what the mixer returns, so CHOCO needs a smaller step.",
+    "global_momentum": "Momentum repeats the moves of the mixer, so CHOCO needs a much smaller step.",
     "head": "The last layer of a model has a role of its own, so a run prints the parameters of this layer.",
     "personal": "Each device keeps a personalized model, which is not meant for other devices. If the algorithm offers "
     "`parameters`, they are those of a complete global model, in the field `common` of the state.",

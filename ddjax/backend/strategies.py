@@ -121,6 +121,18 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
     return 1 if convolutional else 2 ** max(1, round(math.log2(size / parameter_bytes)))
 
 
+def estimate_sequential_saving(steps: list[float], chunk: int, parameters: int, batch_size: int) -> float:
+    """Estimate the microseconds that a CPU saves if devices with these numbers of `steps` train one at a time.
+
+    Under `vmap`, each device computes as many steps as the largest one of its chunk. Alone, it pays about 6 µs per step
+    for launching operations. The constants are fitted to linear models and MLPs.
+    """
+    chunks = [steps[start : start + chunk] for start in range(0, len(steps), chunk)]
+    wasted_steps = sum(len(part) * max(part) for part in chunks) - sum(steps)
+    step_time = 2.5 + parameters * (batch_size + 16) / 4000
+    return wasted_steps * step_time - 6 * (sum(steps) - sum(map(max, chunks)))
+
+
 def choose_sender_block(platform: str, message_bytes: int) -> int:
     """Choose how many devices on one level of a tree compress their messages at a time.
 

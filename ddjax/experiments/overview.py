@@ -104,6 +104,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield f"  mixing     {experiment.resolved.settings.mixing}"
     if "consensus" in experiment.resolved.used:
         yield f"  consensus  {_describe_consensus(experiment)}"
+    if "choco_step_size" in used and (text := _describe_choco_steps(experiment)):
+        yield f"  gossip     {text}"
     if experiment.problem.timing is not None:
         yield f"  clock      {_describe_clock(experiment)}"
     for line in fault_lines(experiment):
@@ -157,6 +159,15 @@ def _describe_distillation_weight(experiment: Experiment) -> str:
     return text if all(is_limited) else f"{text}, but constant for models with BatchNorm"
 
 
+def _describe_choco_steps(experiment: Experiment) -> str:
+    """Give the step size of compressed gossip for the main messages, and for parameters that are sent beside them."""
+    values = experiment.simulation.hyperparameters
+    mixers = {"": values, " for parameters": values.get(experiment.resolved.entry.parameter_mixer, {})}
+    origin = "" if experiment.settings.choco_step_size else "default "
+    steps = {purpose: numbers.get("choco_step_size") for purpose, numbers in mixers.items()}
+    return ", ".join(f"{origin}choco_step_size {step:g}{purpose}" for purpose, step in steps.items() if step)
+
+
 def _describe_clock(experiment: Experiment) -> str:
     """Name the hardware profile that decides what a run learns, and the range of the devices' times for a step."""
     steps = to_host(experiment.problem.timing.step)
@@ -182,6 +193,7 @@ def _describe_algorithm(experiment: Experiment) -> str:
     entry, settings, used = experiment.resolved
     fields = setting_fields(settings)
     elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head", "reference_known"}
+    elsewhere.add("choco_step_size")
     return ", ".join(
         f"{fields[name].name} {value}"
         for name in dict.fromkeys(entry.names)
@@ -241,8 +253,9 @@ def _describe_execution(experiment: Experiment) -> str:
     training = count_training_devices(experiment.resolved)
     models = []
     for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
+        chunk = 1 if experiment.population.sequential else group.chunk
         strategy = execution_strategies.model_strategy(
-            simulation, spec.model, min(group.size, training), group.chunk, 0, experiment.resolved.settings.convolution
+            simulation, spec.model, min(group.size, training), chunk, 0, experiment.resolved.settings.convolution
         )
         models.append((spec.model, strategy._replace(examples=group.learner.micro_batch or None)))
     mixes, messages = experiment.resolved.entry.mixes, None

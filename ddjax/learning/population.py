@@ -151,6 +151,8 @@ class Population:
         applies. A run sets them for an algorithm that is registered with `FEDERATED`; treat the value as opaque.
       uniform_start: whether the estimates of the paper's distillation start uniform over the classes, as in a
         convergence study, instead of at each device's own first soft decision.
+      sequential: whether devices train one at a time, whatever `Group.chunk` is. On a CPU, a device with few steps
+        then does not wait for the others. Predictions stay vectorized.
 
     Examples:
       >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16, local_epochs=2)
@@ -168,6 +170,7 @@ class Population:
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
     server_options: Any = dataclasses.field(default=None, kw_only=True, repr=False)
     uniform_start: bool = dataclasses.field(default=False, kw_only=True, repr=False)
+    sequential: bool = dataclasses.field(default=False, kw_only=True)
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
     _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
@@ -450,6 +453,8 @@ class Population:
         )
         if moves and uses_few:
             parts, x, y = _gather_minibatches(parts, x, y)
+        if self.sequential:
+            group = group._replace(chunk=1)
         return group.map(train_device, (key, common_round, x, y, reference), stacked, parts)
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:

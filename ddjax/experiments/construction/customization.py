@@ -64,6 +64,7 @@ class Customization(NamedTuple):
       disagreement_sample: number of reference examples on which an evaluation measures the disagreement; 0 for all.
       uniform_start: as in `Population`.
       models: the constructors that the run has built so far.
+      sequential: as in `Population`.
     """
 
     interface: Interface | None = None
@@ -83,6 +84,7 @@ class Customization(NamedTuple):
     disagreement_sample: int = 0
     uniform_start: bool = False
     models: ModelCache = ModelCache(None)
+    sequential: bool = False
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "Customization":

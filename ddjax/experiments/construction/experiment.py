@@ -29,6 +29,7 @@ from ddjax.experiments.construction import (
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
+from ddjax.experiments.construction.choco_steps import choose_choco_steps
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.customization import Customization, ModelCache
 from ddjax.experiments.construction.factory import Hyperparameters
@@ -285,10 +286,15 @@ def _build_resolved(
     hyperparameters["consensus_step_size"] = step_size or 0.0
     groups = _fit_optimizers(resolved, shapes, facts, groups, hyperparameters)
     hyperparameters["learning_rate"] = settings.learning_rate or SGD_RATE
+    arguments = resolved, problem, outputs, groups, {**hyperparameters}
+    build_population = functools.partial(factory.build_population, *arguments)
+    has_choco_step = requested.choco_step_size or "choco_step_size" in entry.fixed
+    if get_conventions(settings).adapts_choco_step and not has_choco_step:
+        hyperparameters |= choose_choco_steps(resolved, shapes, topology, hyperparameters, build_population)
+    if meshes.is_faster_in_sequence(mesh, resolved, problem, build_population):
+        groups = _customize_groups(groups, sequential=True)
     default_rate = None
     if not settings.learning_rate:
-        arguments = resolved, problem, outputs, groups, {**hyperparameters}
-        build_population = functools.partial(factory.build_population, *arguments)
         custom = groups[0].customization
         default_rate = choose_learning_rate(resolved, problem, training_inputs, facts, custom, build_population)
         hyperparameters["learning_rate"] = default_rate.rate

@@ -349,7 +349,10 @@ def build_population(
         )
     heard = senders.heard(entry.sends == "soft_decisions", rule)
     members = tuple(group(spec.model, spec.size, spec.view) for spec in groups)
-    population = Population(members, *phase, heard, server_options=server, uniform_start=custom.uniform_start)
+    sequential = custom.sequential and not settings.device_chunk
+    population = Population(
+        members, *phase, heard, server_options=server, uniform_start=custom.uniform_start, sequential=sequential
+    )
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population
 

@@ -7,6 +7,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from ddjax.backend import sharding
+from ddjax.backend.strategies import estimate_sequential_saving
 from ddjax.experiments.construction.timing import count_device_flops
 from ddjax.experiments.options.resolution import ResolvedSettings, count_senders
 from ddjax.experiments.options.settings import Settings
@@ -42,6 +43,23 @@ def count_training_devices(resolved: ResolvedSettings) -> int:
     _, settings, used = resolved
     samples_clients = settings.client_fraction < 1 or "concurrency" in used
     return count_senders(resolved) if samples_clients else settings.devices
+
+
+def is_faster_in_sequence(
+    mesh: jax.sharding.Mesh, resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]
+) -> bool:
+    """Return whether the devices' numbers of steps differ so much that a CPU should train one device at a time."""
+    settings = resolved.settings
+    if mesh.devices.flat[0].platform != "cpu" or not (settings.local_epochs and settings.batch_size):
+        return False
+    steps = np.ceil(np.asarray(problem.private_counts) / settings.batch_size)
+    population = build_population()
+    saving = 0.0
+    for group, parameters in zip(population.groups, population.parameter_counts(), strict=True):
+        own, steps = np.split(steps, [group.size])
+        chunk = min(group.chunk or group.size, count_training_devices(resolved))
+        saving += estimate_sequential_saving(own.tolist(), chunk, parameters, settings.batch_size)
+    return saving > 0
 
 
 def count_useful_cores(resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]) -> int:

@@ -11,7 +11,7 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
-_UNTIL_0_8 = Conventions(uniform_start=True)
+_UNTIL_0_8 = Conventions(uniform_start=True, adapts_choco_step=False)
 _BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
     "0.5": _UNTIL_0_8._replace(
         reading=OLDEST_RULES,
@@ -94,6 +94,8 @@ def name_relevant_defaults(config: Mapping[str, Any]) -> dict[str, str]:
     rules = {}
     if inputs.get("tokens") and "next_token" not in inputs and "tokenizer" not in inputs:
         rules["ddjax defaults for texts"] = str(conventions.marks_words)
+    if "choco_step_size" in config.get("picked", {}):
+        rules["ddjax defaults for CHOCO"] = str(conventions.adapts_choco_step)
     if "learning_rate" in config.get("picked", {}):
         if config["flags"]["optimizer"] not in ("sgd", "momentum", "nesterov"):
             rules["ddjax defaults for optimizers"] = str(conventions.rate_basis != "task")

@@ -20,6 +20,7 @@ class Conventions(NamedTuple):
       skips_hidden_files: whether the digest of a folder leaves out its hidden files.
       sorts_nodes_by_number: whether the node `2` comes before the node `10`, and all snapshots share one numbering.
       uniform_start: whether the estimates of distillation start uniform, instead of at a device's own soft decisions.
+      adapts_choco_step: whether the default of `choco_step_size` follows from the compressor, or is a constant.
     """
 
     reading: ReadingRules = ReadingRules()
@@ -32,3 +33,4 @@ class Conventions(NamedTuple):
     skips_hidden_files: bool = True
     sorts_nodes_by_number: bool = True
     uniform_start: bool = False
+    adapts_choco_step: bool = True

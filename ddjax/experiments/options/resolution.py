@@ -241,8 +241,9 @@ def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
 def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Iterator[str]:
     """Yield a warning for each setting that the user gave (`present`) as 0 but for which the run uses another value."""
     entry, effective, used = resolve_settings(settings)
-    automatic: dict[str, Any] = dict.fromkeys(("learning_rate", "consensus_step_size"), "an automatic value")
-    automatic |= MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {})
+    automatic = {**MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {})}
+    automatic |= dict.fromkeys(("learning_rate", "consensus_step_size", "choco_step_size"), "an automatic value")
+    effective = dataclasses.replace(effective, choco_step_size=0.0)  # the constants of entries are for stored work
     automatic["weight_decay"] = default_weight_decay(settings.optimizer)
     for name, field in builtin_fields(settings).items():
         if make_key(name, settings) in used:  # the user's value belongs to a parameter

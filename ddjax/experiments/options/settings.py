@@ -549,8 +549,8 @@ class Settings:
     choco_step_size: float = _mixing(
         0.0,
         "γ: step size of CHOCO-Gossip, at most 1; with --consensus=gradient, it should be of the order of "
-        "--consensus_step_size. 0 means 0.04 for parameters, 0.4 for soft decisions and 1 for logits, which suit the "
-        "default compressors. It is also the γ of beer, where 0 means 0.2, and of lead, where 0 means 1.",
+        "--consensus_step_size. It is also the γ of beer and lead. 0 chooses it from the graph and from how much of a "
+        "message the compressor keeps.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         maximum=1,

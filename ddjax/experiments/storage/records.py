@@ -100,6 +100,10 @@ def automatic_settings(experiment: Experiment) -> dict[str, Any]:
         **MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {}),
     }
     picked = {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
+    if "choco_step_size" in used and not experiment.settings.choco_step_size:
+        numbers = experiment.simulation.hyperparameters
+        if step := numbers["choco_step_size"]:
+            picked["choco_step_size"] = step
     adjustable = ["views"]
     if "exact_mean" in entry.traits:
         adjustable.append("mixing")

@@ -1,0 +1,62 @@
+"""The default step size of CHOCO-Gossip."""
+
+import jax
+import numpy as np
+import pytest
+
+from ddjax.experiments import Settings, build
+from ddjax.experiments.migration.defaults import read_conventions
+from ddjax.experiments.options.settings import replace_conventions
+from ddjax.experiments.overview import describe_experiment
+from ddjax.experiments.storage.records import automatic_settings
+from ddjax.mixing import COMPRESSORS
+
+RUN = {"algorithm": "choco", "models": "linear", "devices": 9, "learning_rate": 0.1}
+PARAMETERS = 650
+
+
+def find_step(**settings):
+    return automatic_settings(build(**RUN | settings))["choco_step_size"]
+
+
+def gossip(compressor, matrix, step):
+    """Return the factor by which 300 rounds of CHOCO-Gossip change the variance between devices."""
+    compress = jax.jit(jax.vmap(COMPRESSORS.parse(compressor).build().compress))
+    x = np.random.default_rng(1).normal(size=(len(matrix), PARAMETERS))
+    copies = np.zeros_like(x)
+    for keys in jax.random.split(jax.random.key(1), (300, len(matrix))):
+        copies += np.asarray(compress(keys, x - copies))
+        x += step * (matrix @ copies - copies)
+        if x.var(0).mean() > 1e6:
+            break
+    return x.var(0).mean()
+
+
+@pytest.mark.parametrize(
+    ("compressor", "topology"), [("top_k:0.1", "complete"), ("random_k:65", "ring"), ("bits:2", "torus")]
+)
+def test_the_default_reaches_consensus_and_is_near_the_limit_of_stability(compressor, topology):
+    experiment = build(**RUN, compressor=compressor, topology=topology)
+    matrix = experiment.topology.matrices[0].toarray()
+    step = automatic_settings(experiment)["choco_step_size"]
+    assert gossip(compressor, matrix, step) < 0.01
+    assert gossip(compressor, matrix, 2 * step) > 1
+
+
+def test_a_fine_compressor_gives_plain_gossip_even_on_a_directed_graph():
+    assert find_step(compressor="uint8", topology="directed_ring") == 1
+
+
+@pytest.mark.parametrize(("algorithm", "compressor", "earlier"), [("beer", "random_k:0.1", 0.2), ("lead", "bits:2", 1)])
+def test_only_stored_work_keeps_a_constant_that_is_too_large_for_its_compressor(algorithm, compressor, earlier):
+    settings = RUN | {"algorithm": algorithm, "compressor": compressor}
+    stored = replace_conventions(Settings(**settings), read_conventions({"defaults_of": "0.8"}))
+    assert automatic_settings(build(stored))["choco_step_size"] == earlier
+    assert find_step(**settings) < 0.7 * earlier
+
+
+def test_each_mixer_of_a_run_gets_and_prints_its_own_step():
+    settings = {"algorithm": "distillation", "mixing": "choco", "compressor": "uint8", "parameters_every": 2}
+    experiment = build(**RUN | settings, parameter_compressor="random_k:0.3")
+    line = "  gossip     default choco_step_size 1, default choco_step_size 0.4 for parameters"  # 4δ/3 on a ring
+    assert line in describe_experiment(experiment)

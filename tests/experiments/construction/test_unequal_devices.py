@@ -1,0 +1,31 @@
+"""On a CPU, devices with very different numbers of steps train one at a time."""
+
+import numpy as np
+import pytest
+
+from ddjax.experiments import build
+from ddjax.experiments.overview import describe_experiment
+
+UNEQUAL = [400, 40, 20, 10]
+
+
+def build_fedavg(sizes, **settings):
+    inputs = [np.random.default_rng(seed).normal(size=(size, 100)) for seed, size in enumerate([*sizes, 50])]
+    *private, test = [(x, x[:, :3].argmax(1)) for x in inputs]
+    shared = {"algorithm": "fedavg", "models": "mlp_16", "local_epochs": 1, "batch_size": 16, "rounds": 2}
+    return build(dataset={"train": private, "test": test}, reference_dataset="none", **shared | settings)
+
+
+def test_unequal_devices_train_in_sequence_and_learn_the_same():
+    default = build_fedavg(UNEQUAL)
+    vectorized = build_fedavg(UNEQUAL, device_chunk=4)
+    assert default.population.sequential
+    assert not vectorized.population.sequential
+    assert "trains 1 device at a time" in "".join(describe_experiment(default))
+    assert str(default.simulation.traced.jaxpr) != str(vectorized.simulation.traced.jaxpr)
+    np.testing.assert_allclose(default.run()[-1].loss, vectorized.run()[-1].loss, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("sizes", "settings"), [([100] * 4, {}), (UNEQUAL, {"local_epochs": 0})])
+def test_devices_with_equally_many_steps_stay_vectorized(sizes, settings):
+    assert not build_fedavg(sizes, **settings).population.sequential
