@@ -1,8 +1,10 @@
 """The objective, the resolution, the fits and the counts of a study, against closed forms and scikit-learn."""
 
 import json
+import runpy
 import shutil
 from functools import partial
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -271,3 +273,15 @@ def test_a_large_sparse_file_trains_resumes_and_predicts_as_a_dense_one(tmp_path
     assert "stay sparse" in (tmp_path / "run/config.json").read_text()
     assert thin.summary["loss"] == pytest.approx(dense.summary["loss"], rel=1e-5)
     pd.testing.assert_frame_equal(ddjax.load_run(tmp_path / "run").predict(path), dense.predict(path))
+
+
+def test_fedavg_stops_at_the_published_distances_in_the_counterexample_of_li_et_al():
+    """The distances are those of `plot/example.mat` in github.com/lx10077/fedavgpy."""
+    data = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/published_problems.py"))["build_counterexample"]()
+    loss = ddjax.DeviceLoss(
+        lambda w, d: w @ d[0] @ w / 2 - d[1] @ w + 1e-4 * w @ w, data, start=np.zeros(21), convex=True
+    )
+    curves = study(loss=loss, local_steps=[1, 5], learning_rate=0.4, rounds=10_000).curves
+    distances = curves.groupby("local_steps").distance_to_optimum.last()
+    assert distances[1] == pytest.approx(7.52e-8, abs=5e-11)
+    assert distances[5] == pytest.approx(0.140215, abs=5e-7)

@@ -6,12 +6,14 @@ from pathlib import Path
 import pytest
 from testlib.commands import cells
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.cli import train
 from ddjax.cli.flags import parse_command_line
 from ddjax.errors import InputError
 from ddjax.experiments import Settings
-from ddjax.experiments.options.flag_files import bundled_flag_files, expand_flag_files
+from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files, expand_flag_files
 from ddjax.experiments.options.parameters import setting_fields
+from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.sweeps.plan import SweepSettings, list_fields
 
 # Flag files of earlier versions, which commands, notes and papers may name.
@@ -164,3 +166,15 @@ def test_a_file_replaces_what_stands_before_it(capfd):
         assert capfd.readouterr().err == note
     with pytest.raises(InputError, match="--seeds is a flag of"):
         parse_command_line(setting_fields(Settings), ["", "--flagfile=niid_adult", "--algorithm=fedavg"])
+
+
+def test_the_flag_files_of_papers_withhold_no_reference_set_that_nobody_uses():
+    withholding = []
+    for name in bundled_flag_files():
+        if "github.com" not in (PUBLISHED / f"{name}.flags").read_text("utf-8"):
+            continue
+        flags = dict(flag[2:].split("=", 1) for flag in expand_flag_files([f"--flagfile={name}"]))
+        entries = [ALGORITHMS.parse(spec).entry for spec in flags["algorithm"].split(",")]
+        if flags.get("reference_dataset") != "none" and not any(map(learns_from_reference, entries)):
+            withholding.append(name)
+    assert withholding == []
