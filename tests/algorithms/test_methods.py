@@ -109,8 +109,8 @@ TOP, L1 = {"compressor": declare_unbiased(top_k(2), lambda size: 3)}, {"l1_penal
         (ef21, TOP | L1, lambda heads: 1, lambda heads: ROUNDS),
         (diana, TOP | L1, lambda heads: 0, lambda heads: ROUNDS),
         (marina, TOP, lambda heads: 1 + heads, lambda heads: ROUNDS - heads),
-        (beer, TOP, lambda heads: 0, lambda heads: 4 * ROUNDS),
-        (lead, TOP, lambda heads: 0, lambda heads: 2 * ROUNDS),
+        (beer, TOP | {"choco_step_size": 0.2}, lambda heads: 0, lambda heads: 4 * ROUNDS),
+        (lead, TOP | {"choco_step_size": 1.0}, lambda heads: 0, lambda heads: 2 * ROUNDS),
     ],
 )
 def test_a_baseline_equals_its_loop_and_its_bits_are_counted(loop, settings, dense, sparse):

@@ -21,7 +21,7 @@ from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.mixing.base import payload_shape
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
-from ddjax.types import Problem
+from ddjax.types import Problem, working_dtype
 
 _PROBED_NUMBERS = 2**18
 
@@ -92,7 +92,7 @@ def _probe_compressor(spec: str, shape: tuple[int, ...]) -> _Probe:
     # Error feedback removes the largest entries first, so the differences are closer to uniform than to Gaussian.
     x = np.random.default_rng(0).uniform(-1, 1, (count, *shape))
     compress = jax.jit(lambda x: jax.vmap(compressor.compress)(jax.random.split(jax.random.key(0), count), x))
-    decoded = np.asarray(compress(x), float)
+    decoded = np.asarray(compress(x.astype(working_dtype())), float)
     total = np.square(x).sum()
     error = np.square(decoded - x).sum() / total
     return _Probe(1 - error, np.square(decoded).sum() / total, np.count_nonzero(decoded) / x.size)

@@ -56,9 +56,9 @@ def is_faster_in_sequence(
     population = build_population()
     saving = 0.0
     for group, parameters in zip(population.groups, population.parameter_counts(), strict=True):
-        own, steps = np.split(steps, [group.size])
+        group_steps, steps = np.split(steps, [group.size])
         chunk = min(group.chunk or group.size, count_training_devices(resolved))
-        saving += estimate_sequential_saving(own.tolist(), chunk, parameters, settings.batch_size)
+        saving += estimate_sequential_saving(group_steps.tolist(), chunk, parameters, settings.batch_size)
     return saving > 0
 
 
