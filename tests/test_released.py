@@ -69,6 +69,7 @@ DISSOLVED = {
 SAME_DEFAULT = {
     ("distillation_weight", "10.0"): builtin_fields(Settings)["distillation_weight"].default_text,
     ("learning_rate", "0.05"): "0.0",
+    ("spread", "std"): "",  # of a report's tables; its figures show intervals, as in all releases but 0.8
 }
 
 
@@ -309,6 +310,8 @@ def test_names_and_parameters(surface):
     with warnings.catch_warnings(action="ignore"):
         changed = CHANGED if surface is SURFACES["442a648"] else {}
         before = {name: parameters for name, parameters in surface["python"].items() if name not in changed}
+        for name in {"ddjax.api.functions.report", "ddjax.reports.collection.Report"} & before.keys():
+            before[name] = [text.replace("spread='std'", "spread=''") for text in before[name]]  # see SAME_DEFAULT
         faults = [text for name in before if (text := fault(name, before[name]))]
     assert not faults, "\n".join(faults)
 

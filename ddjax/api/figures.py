@@ -1,6 +1,6 @@
 """`ddjax.plot`, which draws any curve from the results of sweeps, runs and studies."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ddjax.api.functions import _warn
@@ -23,6 +23,8 @@ def plot(
     yscale: str = "",
     width: str | float = "",
     labels: Mapping[Any, str] | None = None,
+    palette: Mapping[Any, Any] | Sequence[Any] | str | None = None,
+    ax: Any = None,
 ) -> PaperFigure:
     """Draw one column of the results against the round, a cost or a setting, as a figure for a paper.
 
@@ -48,10 +50,14 @@ def plot(
         panel, and otherwise `page`. Fonts have 8 points.
       labels: name → text, to rename a column, a setting, a value such as `dsgd`, or a whole entry of the legend. Only
         these texts may contain Matplotlib's mathematics, such as `$x^2$`.
+      palette: value of `hue`, or label of a grid → its colour; other curves keep theirs. It may also be a list with a
+        colour for each value of `hue`, or the name of a Matplotlib colormap.
+      ax: your own axes to draw into, or one for each panel of `col`. They keep their size and your style.
 
     Returns:
       A Matplotlib figure that pyplot does not manage; write it with `savefig`. Its attribute `caption` says what it
-        shows, what it leaves out, and in which other settings the runs differ.
+        shows, what it leaves out, and in which other settings the runs differ. With `ax`, the result is the figure of
+        these axes, and each call adds a line to its `caption`.
 
     Raises:
       InputError: the results cannot be read, or an argument names something that they do not have.
@@ -68,4 +74,4 @@ def plot(
         table = read_plotted(sources)
         for warning in table.warnings:
             _warn(warning)
-        return plot_results(table, x, y, hue, style, col, where, spread, xscale, yscale, width, labels)
+        return plot_results(table, x, y, hue, style, col, where, spread, xscale, yscale, width, labels, palette, ax)

@@ -282,25 +282,27 @@ def report(
     x: str = "",
     target_accuracy: float | Sequence[float] = (),
     where: Mapping[str, Any] | str | None = None,
-    spread: str = "std",
+    spread: str = "",
 ) -> "Report":
     """Compare runs over their seeds, in tables and figures that are ready for a paper.
 
     Args:
       *results: tables that `sweep` returned, runs that `train` returned, folders of sweeps or runs, or lists of these.
-        A run that occurs several times counts once. You may filter the rows of a table first.
+        You may filter, concatenate and extend tables, or give their CSV files. The rows that agree in all settings and
+        in your columns of texts are one run.
       x: numeric setting whose values become the columns of the table and the panels of a figure; by default, the number
         of devices if it varies, and otherwise the first numeric setting that does.
       target_accuracy: target values of the mean accuracy; the report gives the traffic needed to reach each target.
       where: setting → its value or its values, to report only on these runs, as in `plot`.
-      spread: what all tables and figures show of the seeds: `std`, `ci` (the 95 % t-interval), `range` or `none`.
+      spread: what tables and figures show of the seeds: `std`, `ci` (the 95 % t-interval), `range` or `none`. By
+        default, tables show `std`, and figures show `ci`.
 
     Returns:
       A `Report`, which a notebook displays. Its methods `table`, `latex`, `markdown` and `figure` return one table or
         figure each, and `save` writes them all, with an HTML page.
 
     Raises:
-      InputError: the results cannot be read, or they mix classification and regression.
+      InputError: the results cannot be read, mix classification and regression, or differ for the same run and round.
 
     Examples:
       >>> results = ddjax.sweep(algorithm=["local", "dsgd"], models="linear", devices=4, rounds=10, verbose=False)

@@ -65,6 +65,7 @@ class _CurveSettings:
     labels: tuple[str, ...] = _curve(
         (), "Texts that replace names, as in \"dsgd=Baseline devices='number of clients'\"."
     )
+    palette: tuple[str, ...] = _curve((), 'Colours for values of --hue, as in "dsgd=gray choco=#D55E00".')
 
 
 @dataclasses.dataclass(frozen=True)
@@ -119,7 +120,7 @@ def _run_plots(command_line: CommandLine) -> None:
         raise InputError(f"--{(flags or ['clock'])[0]} is for learning curves; leave it out with --{kinds[0]}")
     if kinds:
         _OF_ONE_RUN[kinds[0]](figure, *runs)
-    elif flags or any(map(holds_sweep, runs)):
+    elif flags or any(holds_sweep(run) or run.is_file() for run in runs):
         if settings.clock:
             raise InputError(
                 "--clock takes only single runs, without flags such as --x; for --x=time, train with --clock"
@@ -136,23 +137,24 @@ def _draw_curves(path: Path, sources: Sequence[str], settings: _CurveSettings) -
     for warning in results.warnings:
         print(f"note: {warning}")
     arguments = dataclasses.asdict(settings)
-    arguments["labels"] = _parse_labels(" ".join(settings.labels))
+    arguments["labels"] = _parse_pairs(settings.labels, "--labels", "dsgd=Baseline")
+    arguments["palette"] = _parse_pairs(settings.palette, "--palette", "dsgd=gray") or None
     arguments["where"] = " ".join(settings.where)
     figure = plot_results(results, **arguments)
     save_figure(figure, path)
     print(figure.caption)
 
 
-def _parse_labels(text: str) -> dict[str, str]:
+def _parse_pairs(texts: Sequence[str], flag: str, example: str) -> dict[str, str]:
     """Split `dsgd=Baseline y='test error'` into names and texts."""
-    parts = shlex.shlex(text, posix=True)
+    parts = shlex.shlex(" ".join(texts), posix=True)
     parts.whitespace_split, parts.commenters, parts.escape = True, "", ""  # mathematics has backslashes
     try:
         pairs = [part.partition("=") for part in parts]
     except ValueError as error:
-        raise InputError(f"--labels cannot be read: {error}") from None
+        raise InputError(f"{flag} cannot be read: {error}") from None
     if wrong := [name for name, equals, _ in pairs if not equals]:
-        raise InputError(f"--labels needs parts such as dsgd=Baseline, with quotes around spaces; got {wrong[0]!r}")
+        raise InputError(f"{flag} needs parts such as {example}, with quotes around spaces; got {wrong[0]!r}")
     return {name: label for name, _, label in pairs}
 
 

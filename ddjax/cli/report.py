@@ -17,6 +17,7 @@ import dataclasses
 import sys
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
@@ -72,8 +73,8 @@ class ReportSettings:
         is_main=True,
     )
     spread: str = _report(
-        "std",
-        "Spread over seeds in all tables and figures: std, ci (the 95 % t-interval), range or none.",
+        "",
+        "Spread over seeds: std, ci (the 95 % t-interval), range or none; default: std in tables, and ci in figures.",
         is_main=True,
     )
     width: str = _report(
@@ -90,7 +91,8 @@ def run_report(command_line: CommandLine) -> None:
             "name the folder of a sweep, or several folders and --output: "
             f"{command_invocation('report')} SWEEP_DIR... --output=FOLDER"
         )
-    output = settings.output or f"{arguments[0].rstrip('/')}/report"
+    folder = Path(arguments[0]).parent if Path(arguments[0]).is_file() else arguments[0].rstrip("/")
+    output = settings.output or f"{folder}/report"
     goals = Settings(target_accuracy=settings.target_accuracy).target_accuracies()
     options = {
         name: value for name in ("rows", "columns", "metric", "spread", "width") if (value := getattr(settings, name))

@@ -14,7 +14,7 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.figure_style import Figure
-from ddjax.experiments.figures.line_figure import draw_figure, draw_panel, figure_bytes, parse_width
+from ddjax.experiments.figures.line_figure import draw_figure, draw_into, draw_panel, figure_bytes, parse_width
 from ddjax.experiments.figures.looks import Look
 from ddjax.experiments.figures.panels import Panel, check_spread
 from ddjax.experiments.options.titles import value_title
@@ -23,17 +23,13 @@ from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.phrases import format_count
 from ddjax.reports.alone import compare_with_local
 from ddjax.reports.comparison import Comparison, compare_runs, split_names
-from ddjax.reports.curves import (
-    add_bytes_to_target,
-    find_curves,
-    pick_target,
-    summarize_seeds,
-)
+from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, summarize_seeds
 from ddjax.reports.labels import setting_title
 from ddjax.reports.measures import report_measures
 from ddjax.reports.networks import draw_graphs
 from ddjax.reports.notes import describe_redrawn_data, describe_run_warnings, describe_shrinking_data
 from ddjax.reports.page import MARK, Page, count_planned_runs, render_page
+from ddjax.reports.palettes import apply_palette
 from ddjax.reports.panels import (
     OF_DEVICES,
     Request,
@@ -44,7 +40,8 @@ from ddjax.reports.panels import (
 )
 from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table, build_tables
-from ddjax.reports.variables import MODEL, parse_where, select_runs, split_by_model
+from ddjax.reports.targets import LACKS_EVALUATIONS, lacks_evaluations
+from ddjax.reports.variables import MODEL, parse_where, promote_to_settings, select_runs, split_by_model
 from ddjax.sweeps.tables import csv_text
 
 
@@ -57,7 +54,8 @@ class Report:
       target_accuracies: mean accuracies; the report gives the traffic needed to reach each. The default is the
         `target_accuracy` of the runs.
       where: setting → its value or its values, to report only on these runs, as in `ddjax.plot`.
-      spread: what all tables and figures show of the seeds: `std`, `ci` (the 95 % t-interval), `range` or `none`.
+      spread: what tables and figures show of the seeds: `std`, `ci` (the 95 % t-interval), `range` or `none`. By
+        default, tables show `std`, and figures show `ci`.
 
     Attributes:
       note: warnings about how to read the results; usually empty.
@@ -72,26 +70,31 @@ class Report:
         x: str = "",
         target_accuracies: Sequence[float] = (),
         where: Mapping[str, Any] | str | None = None,
-        spread: str = "std",
+        spread: str = "",
     ):
         if target_accuracies and sweep.metric != "accuracy":
             raise InputError(
                 "--target_accuracy is only for classification, but these sweeps are regression tasks; leave the flag "
                 "out"
             )
-        self._request = Request(x, [*target_accuracies], parse_where(where), check_spread(spread))
+        self._request = Request(x, [*target_accuracies], parse_where(where), check_spread(spread or "ci"))
+        self._table_spread = spread or "std"
+        sweep = promote_to_settings(sweep, [x, *self._request.where])
         sweep = select_runs(sweep, self._request.where)
         self._sweep = sweep = sweep._replace(targets=list(target_accuracies) or sweep.targets)
         curves = find_curves(sweep, x)
         picks_target = not sweep.targets and sweep.metric == "accuracy"
         self._goals = pick_target(curves.cells) if picks_target else sweep.targets
+        self._notes = [f"{text[0].upper()}{text[1:]}." for text in sweep.warnings]
+        if self._goals and lacks_evaluations(sweep):
+            self._goals = []
+            self._notes.append(f"{LACKS_EVALUATIONS}.")
         self._curves, self._against_local = compare_with_local(sweep, add_bytes_to_target(sweep, curves, self._goals))
         columns = list(report_measures(sweep.metric, own_scores=sweep.own_scores))
         if self._against_local:
             columns.append("devices_harmed")
         columns += ["megabytes", *(f"to {goal:g}" for goal in self._goals)]
-        self._summary = summarize_seeds(self._curves.cells, columns, spread)
-        self._notes = [f"{text[0].upper()}{text[1:]}." for text in sweep.warnings]
+        self._summary = summarize_seeds(self._curves.cells, columns, self._table_spread)
         self._notes += describe_run_warnings(sweep, curves)
         self._notes += describe_redrawn_data(sweep) + describe_shrinking_data(sweep, curves)
         self.note = " ".join(self._notes)
@@ -112,6 +115,7 @@ class Report:
         spread: str = "",
         decimals: int | None = None,
         numbers: bool = False,
+        higher_is_better: bool | None = None,
     ) -> pd.DataFrame:
         """Make the main table of a paper, whose cells give the mean ± the spread over seeds.
 
@@ -132,11 +136,13 @@ class Report:
           numbers: whether to return numbers instead of formatted strings. The result then has one row per table cell,
             with the columns `row`, `column`, `mean`, `spread`, `seeds`, `diverged`, `failed` and `best`. A cell is best
             if it beats every other in its column, in a t-test paired by seed at the level 0.05.
+          higher_is_better: the direction of the metric. Without it, no cell is best in a column that you have added.
 
         Raises:
-          InputError: a setting or the metric is unknown, or the target does not suit the metric.
+          InputError: a setting or the metric is unknown, the target does not suit the metric, or the results lack
+            evaluations that may have reached the target.
         """
-        comparison = self._compare(rows, columns, metric, target, spread, decimals)
+        comparison = self._compare(rows, columns, metric, target, spread, decimals, higher_is_better)
         if numbers:
             return comparison.numbers.assign(column=comparison.numbers["column"].map(", ".join))
         comparison.texts.attrs["caption"] = comparison.caption
@@ -164,17 +170,20 @@ class Report:
         target: float | None = None,
         spread: str = "",
         decimals: int | None = None,
+        higher_is_better: bool | None = None,
     ) -> Comparison:
         if not isinstance(metric, str):
             raise InputError(f"a table shows one metric, given by its name; make a table for each of {metric!r}")
-        sweep, curves = self._sweep, self._curves
-        if MODEL in (*split_names(rows), *split_names(columns)) and MODEL not in sweep.names:
+        names = [*split_names(rows), *split_names(columns)]
+        sweep = promote_to_settings(self._sweep, names)
+        if MODEL in names and MODEL not in sweep.names:
             sweep = split_by_model(sweep, metric or sweep.metric)
-            curves = find_curves(sweep, curves.x)
-        return compare_runs(sweep, curves, rows, columns, metric, target, spread or self._request.spread, decimals)
+        curves = self._curves if sweep is self._sweep else find_curves(sweep, self._curves.x)
+        spread = spread or self._table_spread
+        return compare_runs(sweep, curves, rows, columns, metric, target, spread, decimals, higher_is_better)
 
     def _build_tables(self) -> dict[str, Table]:
-        return build_tables(self._sweep, self._curves, self._summary, self._goals, self._request.spread)
+        return build_tables(self._sweep, self._curves, self._summary, self._goals, self._table_spread)
 
     @property
     def tables(self) -> dict[str, pd.DataFrame]:
@@ -206,7 +215,7 @@ class Report:
         cells = self._sweep.cells
         return bool(self._clock and "staleness_max" in cells and cells["staleness_max"].notna().any())
 
-    def figure(self, name: str = "", width: str | float = "column") -> Figure:
+    def figure(self, name: str = "", width: str | float = "column", *, ax: Any = None, palette: Any = None) -> Figure:
         """Draw one figure, with a panel for each dataset and each value of the setting `x`.
 
         Args:
@@ -214,6 +223,8 @@ class Report:
             runs with a clock, `accuracy_vs_time` has the simulated time as its axis, and is the default if any run is
             asynchronous or has a deadline.
           width: `column` (3.25 inches), `page` (6.75 inches), or a number of inches. Fonts have 8 points.
+          ax: your own axes to draw into, as in `ddjax.plot`.
+          palette: the colours of the curves, as in `ddjax.plot`.
 
         Returns:
           A figure that pyplot does not manage; change its `axes`, and write it with `savefig`. It has a `caption`.
@@ -237,15 +248,16 @@ class Report:
         panels = []
         looks: dict[str, Look] = {}
         for dataset, report in reports.items():
-            for panel in report._panels:
+            for panel in apply_palette(report._panels, report._sweep, report._curves, palette):
                 stem, _, condition = panel.name.partition("-")
                 if name in (stem, panel.name):
                     title = ", ".join(filter(None, (dataset, _title_condition(cells, condition))))
                     lines = [line._replace(look=looks.setdefault(line.label, line.look)) for line in panel.lines]
-                    panels.append(panel._replace(title=title, lines=lines))
+                    caption = re.sub(r", (at|with) .*?, against", " against", panel.caption)  # the title says it
+                    panels.append(panel._replace(title=title, lines=lines, caption=caption))
         if not panels:
             raise unknown_name_error("figure", name, {panel.name.partition("-")[0] for panel in self._panels})
-        return draw_figure(panels, width)
+        return draw_figure(panels, width) if ax is None else draw_into(ax, panels)
 
     def save(self, folder: str | Path, width: str | float = "column", **options: Any) -> Any:
         """Write an HTML page, all figures as PDF and PNG, and all tables as LaTeX; return the page's path or URL.
@@ -259,7 +271,7 @@ class Report:
         Raises:
           InputError: the folder holds other files, or an option is wrong.
         """
-        if (spread := options.pop("spread", "")) and spread != self._request.spread:
+        if spread := options.pop("spread", ""):
             report = Report(self._sweep, *self._request._replace(spread=spread))
             return report.save(folder, width, **options)
         with open_mirror(folder, warnings.warn) as mirror:
@@ -288,7 +300,7 @@ class Report:
             leading=[panel.name for panel in leading],
             figures=groups,
             tables=parts,
-            spread=self._request.spread,
+            spread=self._table_spread,
         )
         files: dict[str, str | bytes] = {
             "report.html": render_page(sweep, curves, self._summary, content),
@@ -313,8 +325,10 @@ class Report:
     def _repr_html_(self) -> str:
         """Return the HTML that a notebook shows: the main table and the learning curves."""
         comparison = self._compare()
-        image = base64.b64encode(figure_bytes(self.figure(width="page"), dpi=150)).decode()
+        drawn: Any = self.figure(width="page")
+        image = base64.b64encode(figure_bytes(drawn, dpi=150)).decode()
         figure = f'<img src="data:image/png;base64,{image}" width="720" alt="learning curves">'
+        figure += f"<p>{html.escape(drawn.caption)}</p>"
         return f"{comparison.as_table().html()}<p>{html.escape(f'{comparison.caption} {self.note}')}</p>{figure}"
 
 

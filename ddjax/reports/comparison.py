@@ -12,25 +12,22 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.panels import check_spread, measure_spread
-from ddjax.experiments.formatting.scores import is_percentage
+from ddjax.experiments.formatting.scores import find_direction
 from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_immune, is_in_force
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings, select_fields
 from ddjax.experiments.options.titles import label_names_algorithm
 from ddjax.phrases import format_count
-from ddjax.reports.curves import Curves, is_determined_by, must_be_stated
-from ddjax.reports.labels import (
-    setting_title,
-    values_as_run,
-)
+from ddjax.reports.curves import Curves, is_determined_by, list_differing, must_be_stated
+from ddjax.reports.labels import name_setting, setting_title, values_as_run
 from ddjax.reports.measures import report_measures
-from ddjax.reports.notes import describe_hidden_causes
+from ddjax.reports.notes import describe_end, describe_hidden_causes
+from ddjax.reports.quantities import describe_column
 from ddjax.reports.read import TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
-from ddjax.reports.targets import find_relapses
-from ddjax.reports.variables import find_variable
+from ddjax.reports.targets import LACKS_EVALUATIONS, find_relapses, lacks_evaluations
+from ddjax.reports.variables import find_variable, split_model_column
 from ddjax.sweeps.statistics import confidence_interval
 
 SPREADS = {
@@ -41,7 +38,6 @@ SPREADS = {
 }
 _CONDITIONS = [name for name, field in setting_fields(Settings).items() if field.section in ("Data", "Privacy")]
 _NEVER_REPEATED = select_fields(lambda field: field.absence or field.blank_is_value)
-_HIGHER_IS_BETTER = re.compile(r"(?!.*_std$).*(accuracy|f1|auc|r2)")
 _COLUMN_WIDTH = 52  # characters that fit into one column of a two-column page
 
 
@@ -137,6 +133,26 @@ class Comparison(NamedTuple):
         )
 
 
+class _Metric(NamedTuple):
+    """What the cells of a table show.
+
+    Attributes:
+      column: the column of the evaluations.
+      values: run → its value, for the runs that recorded the column; NaN if the run missed the target.
+      heading: the name of the quantity, with its unit.
+      when: the words that follow the heading in the caption.
+      sign: 1 if higher values are better, −1 if lower ones are, and 0 if that is unknown.
+      target: the accuracy whose costs the values are.
+    """
+
+    column: str
+    values: pd.Series
+    heading: str
+    when: str
+    sign: int
+    target: float | None = None
+
+
 def compare_runs(
     sweep: ResultTable,
     curves: Curves,
@@ -146,14 +162,20 @@ def compare_runs(
     target: float | None = None,
     spread: str = "std",
     decimals: int | None = None,
+    higher_is_better: bool | None = None,
 ) -> Comparison:
     """Arrange the runs of a sweep in a table; see `Report.table` for the arguments."""
     check_spread(spread)
     if decimals is not None and not 0 <= decimals <= 12:
         raise InputError(f"decimals must lie between 0 and 12, got {decimals}")
-    values, measured, quantity, sign, target = _measure_runs(sweep, metric, target)
-    runs = curves.cells.filter([*sweep.names, TITLE]).assign(status=curves.cells["status"], value=values)
-    runs["lacking"] = (runs["status"] == "done") & ~runs.index.isin(measured)
+    measured = _measure_runs(sweep, metric, target)
+    if higher_is_better is not None:
+        measured = measured._replace(sign=1 if higher_is_better else -1)
+    quantity, target = measured.heading, measured.target
+    runs = curves.cells.filter([*sweep.names, TITLE]).assign(status=curves.cells["status"], value=measured.values)
+    runs["lacking"] = (runs["status"] == "done") & ~runs.index.isin(measured.values.index)
+    is_traffic = measured.column.startswith(("megabytes", "bytes_")) and measured.sign < 0
+    runs["silent"] = is_traffic & (curves.cells["megabytes"] == 0)
     relapses = find_relapses(sweep, target) if target else pd.DataFrame(columns=["fell", "ended"], dtype=bool)
     runs = runs.join(relapses.reindex(runs.index, fill_value=False))
     row_names, column_names = _choose_axes(
@@ -165,18 +187,12 @@ def compare_runs(
     for column, members in _split_columns(sweep, runs, column_names, quantity):
         groups = dict(list(members.groupby("row", sort=False)))
         lacking |= {(row, column) for row, group in groups.items() if group["lacking"].any()}
-        rivals = {row: group for row, group in groups.items() if (row, column) not in lacking}
-        best = _find_best({row: sign * group.set_index("seed")["value"] for row, group in rivals.items()})
+        rivals = {row: group for row, group in groups.items() if not group[["lacking", "silent"]].any(axis=None)}
+        scores = {row: measured.sign * group.set_index("seed")["value"] for row, group in rivals.items()}
+        best = _find_best(scores) if measured.sign else None
         for row, group in groups.items():
-            done = group.loc[group["status"] == "done", "value"].to_numpy(float)
-            mean, half = measure_spread(done, spread)
-            cell = {"row": row, "column": column, "mean": mean, "spread": half}
-            if spread == "range":
-                cell |= {"least": min(done, default=math.nan), "most": max(done, default=math.nan)}
-            if target:
-                cell["fell_below"] = int(group["fell"].sum())
-            counts = {status: int((group["status"] == status).sum()) for status in ("diverged", "failed")}
-            cells.append(cell | {"seeds": len(done), **counts, "best": row == best and not group["ended"].any()})
+            is_best = row == best and not group["ended"].any()
+            cells.append({"row": row, "column": column, **_summarize_cell(group, spread, target), "best": is_best})
     numbers = pd.DataFrame(cells)
     if decimals is None:
         decimals = _choose_decimals(quantity, numbers["mean"])
@@ -184,6 +200,8 @@ def compare_runs(
     missed = {key for key, text in texts.items() if text == "–"} - lacking
     reason = "had no such clock" if quantity.startswith("Simulated") else "lack this metric"
     marks = []
+    if runs["silent"].any() and numbers["best"].any():
+        marks.append("Rows that send nothing are not ranked.")
     if missed:
         marks.append("A dash means that some run missed the target.")
     if any(text.endswith("‡") for text in texts.values()):
@@ -195,16 +213,24 @@ def compare_runs(
     headings = list(dict.fromkeys(numbers["column"]))
     table = pd.DataFrame(
         [[texts.get((row, column), "not run") for column in headings] for row in index],
-        pd.Index(
-            index,
-            name=", ".join(ESTABLISHED_NAMES.get(name, name) for name in row_names if name != LABEL)
-            .replace("_", " ")
-            .capitalize(),
-        ),
+        pd.Index(index, name=", ".join(name_setting(name) for name in row_names if name != LABEL).capitalize()),
         pd.MultiIndex.from_tuples(headings) if len(headings[0]) > 1 else [column for (column,) in headings],
     )
     conditions = describe_hidden_causes(sweep, runs, [*row_names, *column_names])
-    return Comparison(numbers, table, " ".join([_write_caption(sweep, numbers, quantity, spread), *marks, *conditions]))
+    caption = _write_caption(sweep, numbers, f"{quantity} {measured.when}".strip(), spread)
+    return Comparison(numbers, table, " ".join([caption, *marks, *conditions]))
+
+
+def _summarize_cell(runs: pd.DataFrame, spread: str, target: float | None) -> dict[str, Any]:
+    done = runs.loc[runs["status"] == "done", "value"].to_numpy(float)
+    mean, half = measure_spread(done, spread)
+    cell = {"mean": mean, "spread": half}
+    if spread == "range":
+        cell |= {"least": min(done, default=math.nan), "most": max(done, default=math.nan)}
+    if target:
+        cell["fell_below"] = int(runs["fell"].sum())
+    cell["seeds"] = len(done)
+    return cell | {status: int((runs["status"] == status).sum()) for status in ("diverged", "failed")}
 
 
 def _choose_decimals(quantity: str, means: pd.Series) -> int:
@@ -217,15 +243,7 @@ def _choose_decimals(quantity: str, means: pd.Series) -> int:
     return 0
 
 
-def _measure_runs(
-    sweep: ResultTable, metric: str, target: float | None
-) -> tuple[pd.Series, pd.Index, str, int, float | None]:
-    """Measure a metric for each run.
-
-    Returns:
-      The values; the runs that recorded the metric, among which only those that missed the target have no value; the
-      name of the quantity; 1 if higher values are better, else −1; and the target, if the values are its costs.
-    """
+def _measure_runs(sweep: ResultTable, metric: str, target: float | None) -> _Metric:
     times = [name for name in simulated_cost_labels(sweep.evaluations) if name.startswith("seconds_")]
     costs = {"rounds": ("round", "Rounds"), "bytes": ("megabytes", "MB per device")}
     costs |= {name: (name, f"Simulated seconds on {name.removeprefix('seconds_')}") for name in times}
@@ -235,27 +253,44 @@ def _measure_runs(
     if target is not None and (metric not in costs or sweep.metric != "accuracy" or not 0 < target <= 1):
         raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
     if metric in costs:
-        column, name = costs[metric]
-        rows = sweep.evaluations
-        measured = pd.Index(rows.loc[rows[column].notna(), "cell"].unique())
-        if (target := max(sweep.targets, default=None) if target is None else target) is None:
-            return rows.groupby("cell")[column].last(), measured, f"{name} of the whole run", -1, None
-        first = rows[rows["accuracy"] >= target].groupby("cell")[column].first()
-        return first, measured, f"{name} until the {sweep.measured} first reaches {100 * target:g} %", -1, target
+        return _measure_cost(sweep, *costs[metric], target or max(sweep.targets, default=None))
     measures = report_measures(sweep.metric, sweep.measured, sweep.own_scores)
     metric = f"{metric}_mean" if metric in sweep.own_scores else metric
     column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
     available = [name for name in sweep.evaluations if name != "cell" and sweep.evaluations[name].notna().any()]
     if column not in available:
         raise unknown_name_error("metric", metric, {*costs, *available} - {"round", "own"})
+    quantity = describe_column(sweep, column)
     name = next((measure.label for measure in measures.values() if measure.column == column), column.replace("_", " "))
     name = name.removeprefix("mean ")
-    percent = is_percentage(column)
-    unit = " (%)" if percent else ""
-    quantity = f"{name[:1].upper()}{name[1:]}{unit} after the last round"
-    values = sweep.cells[column] * (100 if percent else 1)
-    is_higher_better = sweep.own_scores.get(column.rpartition("_")[0], _HIGHER_IS_BETTER.match(column))
-    return values, values.dropna().index, quantity, 1 if is_higher_better else -1, None
+    heading = name[:1].upper() + name[1:]
+    values = sweep.evaluations.drop_duplicates("cell", keep="last").set_index("cell")[column].dropna()
+    if quantity.is_percentage:
+        heading += " (%)"
+        values = 100 * values
+    return _Metric(column, values, heading, f"after {describe_end(sweep, sweep.cells)}", _find_sign(sweep, column))
+
+
+def _find_sign(sweep: ResultTable, column: str) -> int:
+    column, _ = split_model_column(sweep, column)
+    score = re.sub(r"(_private|_extra)?_(mean|min|max)$", "", column)
+    if score in sweep.own_scores:
+        return 1 if sweep.own_scores[score] else -1
+    return -1 if column in simulated_cost_labels(sweep.evaluations) else find_direction(column) or 0
+
+
+def _measure_cost(sweep: ResultTable, column: str, name: str, target: float | None) -> _Metric:
+    rows = sweep.evaluations
+    totals = rows.groupby("cell")[column].last().dropna()
+    end = describe_end(sweep, sweep.cells)
+    is_whole = end == "the last round"
+    if target is None:
+        return _Metric(column, totals, f"{name} of the whole run" if is_whole else f"{name} up to {end}", "", -1)
+    if lacks_evaluations(sweep):
+        raise InputError(f"{LACKS_EVALUATIONS.lower()}; give all rows of each run")
+    first = rows[rows["accuracy"] >= target].groupby("cell")[column].first()
+    when = f"until the {sweep.measured} first reaches {100 * target:g} %"
+    return _Metric(column, first.reindex(totals.index), name, when if is_whole else f"{when}, up to {end}", -1, target)
 
 
 def _parse_names(sweep: ResultTable, names: str | Sequence[str]) -> list[str]:
@@ -272,6 +307,7 @@ def _choose_axes(
 ) -> tuple[list[str], list[str]]:
     """Complete the settings of rows and columns, so that the runs of a cell differ only in their seed."""
     runs = curves.cells
+    is_default = not rows
     if columns is None:
         varying = [
             name for name in dict.fromkeys((VERSION, *_CONDITIONS, curves.x)) if name in (*curves.naming, curves.x)
@@ -286,6 +322,11 @@ def _choose_axes(
         )
         if stated or not is_determined_by(runs, name, [*rows, *columns]):
             rows.append(name)
+    # Rows of one algorithm name all settings in which they differ, unless the user has labelled them.
+    headings = [name for name in ("algorithm", LABEL, *columns) if name in (*rows, *columns)]
+    further = [name for name in list_differing(sweep, runs) if name not in rows and is_default]
+    further = [name for name in further if not is_determined_by(runs, name, headings)]
+    rows += [name for name in further if is_determined_by(runs, name, rows)]
     if (twins := runs.duplicated([*rows, *columns, "seed"])).any():
         raise InputError(
             f"several runs with the seed {runs.loc[twins, 'seed'].iloc[0]} fall into one cell; name more rows"
@@ -338,7 +379,7 @@ def _split_columns(
     would have affected the row, such as privacy, the row instead stands under the value that it ran with.
     """
     if not names:
-        return [((quantity.removesuffix(" after the last round").partition(" until ")[0],), runs)]
+        return [((quantity,), runs)]
     parts: list[tuple[tuple[str, ...], pd.DataFrame]] = [((), runs)]
     privacy = [name for name in names if name in PRIVACY]
     for name in names:

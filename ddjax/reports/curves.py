@@ -1,7 +1,6 @@
 """Groups the runs of sweeps into the curves that a report plots, labels them, and summarizes them over seeds."""
 
 import math
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -18,7 +17,7 @@ from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import format_value
 from ddjax.reports.curve_labels import LEADING, label_curves, mark_missing_conditions
-from ddjax.reports.labels import figure_title
+from ddjax.reports.labels import short_title
 from ddjax.reports.read import NUMBERS, VERSION, ResultTable
 from ddjax.reports.variables import has_blank_value
 
@@ -184,7 +183,7 @@ def arrange_curves(results: ResultTable, x: str = "", hue: str = "", style: str 
         if not values:
             raise InputError(f"no run uses the setting {x}")
         runs["x"] = places.map({value: number for number, value in enumerate(values)}).astype(float)
-        categories = [re.sub(r"^[^(=]* = ", "", figure_title(runs, x, value)) for value in values]
+        categories = [short_title(runs, x, value) for value in values]
         categories = categories if len({*categories}) == len(values) else values
     curves = _group_runs(results, runs, x, axes, [name for name in (hue, style) if name], col)
     return _add_looks(results, curves._replace(categories=categories), hue, style, col)

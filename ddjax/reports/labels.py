@@ -1,6 +1,7 @@
 """Words for the conditions under which the runs of a report ran, such as privacy, attacks and lost messages."""
 
 import contextlib
+import re
 
 import pandas as pd
 
@@ -8,6 +9,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_in_force
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
+from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title, value_title
 from ddjax.mixing import MIXERS
@@ -28,27 +30,31 @@ def describe_absence(runs: pd.DataFrame, name: str) -> str:
 
 
 def setting_title(runs: pd.DataFrame, name: str, value: str) -> str:
-    """Format a value as `value_title` does, but so that it cannot be mistaken for another one among the `runs`."""
+    """Format a value for tables and figures, so that it cannot be mistaken for another one among the `runs`."""
     if (name in PRIVACY and not is_in_force(name, value)) or (name in ("liars", "compressor") and not value):
         return describe_absence(runs, name)
     if name == "algorithm":
         return find_title(runs, value)
-    if name == MODEL:
+    if name in (MODEL, LABEL) and value:
         return value
-    title = value_title(name, value, ESTABLISHED_NAMES.get(name, ""))
+    has_legend_title = value and name.isidentifier()
+    title = legend_title(f"{name}={value}") if has_legend_title else value_title(name, value, name_setting(name))
     return f"{PRIVACY[name]} {title}" if name in PRIVACY and len(privacy_in_force(runs)) > 1 else title
 
 
-def figure_title(runs: pd.DataFrame, name: str, value: str) -> str:
-    """Format a value as `setting_title` does, but with the names that legends have for graphs and compressors."""
-    title = setting_title(runs, name, value)
-    is_plain = title == value_title(name, value, ESTABLISHED_NAMES.get(name, ""))
-    return legend_title(f"{name}={value}") if is_plain and value and name != "algorithm" else title
+def short_title(runs: pd.DataFrame, name: str, value: str) -> str:
+    """Format a value as `setting_title` does, but without the name of its setting."""
+    return re.sub(r"^[^(=]* = ", "", setting_title(runs, name, value))
+
+
+def name_setting(name: str) -> str:
+    """Return the words for a setting on an axis or in a heading, such as `learning rate`."""
+    return ESTABLISHED_NAMES.get(name, name).replace("_", " ")
 
 
 def describe_tick(runs: pd.DataFrame, x: str, tick: float) -> str:
     """Say in a caption which value of the x axis a figure shows, as in `at devices = 8`."""
-    return f"with {describe_absence(runs, x)}" if x in PRIVACY and not tick else f"at {x} = {tick:,g}"
+    return f"with {describe_absence(runs, x)}" if x in PRIVACY and not tick else f"at {name_setting(x)} = {tick:,g}"
 
 
 def values_as_run(runs: pd.DataFrame, name: str) -> pd.Series:

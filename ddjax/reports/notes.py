@@ -1,20 +1,20 @@
 """Sentences that keep readers from ascribing a difference between runs to the wrong cause."""
 
-import re
 from collections.abc import Collection, Sequence
 
 import pandas as pd
 
-from ddjax.data.labels import join_names
+from ddjax.experiments.formatting.scores import find_direction
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition
 from ddjax.experiments.options.distillation_weight import describe_weight_rule
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.titles import format_value, legend_title
+from ddjax.experiments.options.titles import legend_title
 from ddjax.phrases import format_count
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_formula_flags
-from ddjax.reports.labels import figure_title, privacy_in_force, setting_title, values_as_run
-from ddjax.reports.read import ResultTable, find_title, read_example_counts
+from ddjax.reports.labels import name_setting, privacy_in_force, setting_title, short_title, values_as_run
+from ddjax.reports.measures import report_measures
+from ddjax.reports.read import NUMBERS, ResultTable, find_title, read_example_counts
+from ddjax.reports.variables import WHOLE_RUN
 
 _MOST_DETAILED = 3  # of more differing settings, a caption has only the names
 
@@ -25,9 +25,22 @@ def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Seq
     return [
         *_describe_conditions(results, runs, stated),
         *_describe_differences(results, runs, stated),
+        *_describe_mixed_seeds(results, runs),
         *_describe_formulas(results, runs, stated),
         *_describe_weight_rules(runs),
     ]
+
+
+def describe_end(results: ResultTable, runs: pd.DataFrame) -> str:
+    """Name the round of the runs' final values, which is `the last round` unless they stopped early or lack rows."""
+    last = results.evaluations.groupby("cell")["round"].max().reindex(runs.index).dropna()
+    planned = runs.reindex(columns=["rounds", NUMBERS.format("rounds")]).apply(pd.to_numeric, errors="coerce")
+    is_early = last.lt(planned.max(axis=1)).any() and not results.titles  # a study stops at its target
+    if last.empty or not (is_early or results.has_selected_rounds):
+        return "the last round"
+    if last.nunique() == 1:
+        return f"round {last.max():,.0f}"
+    return f"each run's last given round ({last.min():,.0f} to {last.max():,.0f})"
 
 
 def _describe_conditions(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
@@ -55,10 +68,22 @@ def _describe_conditions(results: ResultTable, runs: pd.DataFrame, stated: Seque
 
 def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
     names = [name for name in list_differing(results, runs) if name not in stated]
-    texts = [ESTABLISHED_NAMES.get(name, name).replace("_", " ") for name in names]
+    texts = [name_setting(name) for name in names]
     if len(names) <= _MOST_DETAILED:
         texts = [f"{text} ({_list_values(runs, name, stated)})" for text, name in zip(texts, names, strict=True)]
     return [f"The runs also differ in {', '.join(texts)}."] if names else []
+
+
+def _describe_mixed_seeds(results: ResultTable, runs: pd.DataFrame) -> list[str]:
+    """Name the user's columns of numbers that divide the seeds of a configuration into groups, as a setting would."""
+    if not results.has_tables:
+        return []
+    builtin = "cell", "round", *results.names, *report_measures(results.metric)
+    names = [name for name in results.evaluations if name not in builtin and find_direction(name) is None]
+    is_constant = results.evaluations.groupby("cell")[names].nunique().max() == 1
+    seeds = runs.groupby([name for name in results.names if name != "seed"])
+    names = [name for name in names if is_constant[name] and seeds[name].nunique().between(2, seeds.size() - 1).any()]
+    return [f"The means include seeds with different values of {', '.join(names)}."] if names else []
 
 
 def _describe_formulas(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
@@ -69,16 +94,21 @@ def _describe_formulas(results: ResultTable, runs: pd.DataFrame, stated: Sequenc
 
 
 def _list_values(runs: pd.DataFrame, name: str, stated: Sequence[str]) -> str:
-    """List the values of a setting, each with those of the first `stated` setting that determines it."""
+    """List the values of a setting, each with those of the `stated` settings that determine it."""
     if runs.loc[runs[name] != "", name].nunique() > 1:
         runs = runs[runs[name] != ""]
-    cause = next((cause for cause in stated if cause in runs and is_determined_by(runs, name, [cause])), "")
+    named = [cause for cause in stated if cause == "algorithm" or len({*runs.get(cause, ())}) > 1]
+    options = [[cause] for cause in named if runs[cause].all()]
+    causes = next((causes for causes in (*options, named) if is_determined_by(runs, name, causes)), [])
     texts = []
     for value, members in runs.groupby(name, sort=False):
-        text = format_value(name, value).removesuffix(".0") or "none"
-        titles = [setting_title(runs, cause, level) for level in members[cause].unique()] if cause else []
-        texts.append(f"{text} with {' and '.join(titles)}" if titles else text)
-    return join_names(texts)
+        text = short_title(runs, name, value)
+        titles = [
+            ", ".join(setting_title(runs, cause, row[cause]) for cause in causes if row[cause])
+            for row in members[causes].drop_duplicates().to_dict("records")
+        ]
+        texts.append(f"{text} with {' and '.join(titles)}" if any(titles) else text)
+    return ("; " if len(causes) > 1 else ", ").join(texts)
 
 
 def _describe_weight_rules(runs: pd.DataFrame) -> list[str]:
@@ -144,7 +174,10 @@ def name_runs(curves: Curves, runs: Collection[str], among: pd.DataFrame) -> str
             continue
         name = legend_title(curves.labels[int(str(curve))])
         if curves.along and affected["x"].nunique() < members["x"].nunique():
-            first, *further = (figure_title(members, curves.along[0], x) for x in affected[curves.along[0]].unique())
-            name += " at " + ", ".join([first, *(re.sub(r"^[^(=]* = ", "", title) for title in further)])
+            x = curves.along[0]
+            first, *further = affected[x].unique()
+            titles = [setting_title(members, x, first), *(short_title(members, x, value) for value in further)]
+            name += f" at {', '.join(titles)}"
         names.append(name.removeprefix(" at "))
-    return f"{'; '.join(names)} ({format_count(len(runs), 'run')})"
+    count = among.loc[[*runs], WHOLE_RUN].nunique() if WHOLE_RUN in among else len(runs)
+    return f"{'; '.join(names)} ({format_count(count, 'run')})"

@@ -16,6 +16,7 @@ from ddjax.phrases import format_count
 from ddjax.reports.curves import Curves
 from ddjax.reports.labels import describe_tick
 from ddjax.reports.measures import report_measures
+from ddjax.reports.notes import describe_end
 from ddjax.reports.quantities import HOST_TIME, describe_column
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.targets import trace_traffic_to_target
@@ -34,7 +35,7 @@ class Request(NamedTuple):
       x: the setting on the x axis; empty if the report chooses it.
       targets: the target accuracies; empty for those of the runs.
       where: setting → its values, for the runs that the report includes.
-      spread: the spread over seeds.
+      spread: the spread over seeds that figures show.
     """
 
     x: str
@@ -72,7 +73,7 @@ def build_panels(results: ResultTable, curves: Curves, goals: list[float], reque
     costs = "megabytes", *simulated_cost_labels(results.evaluations)
     over_rounds = [("round", name) for name in (results.metric, "average_model", "extra", *own_columns)]
     groups = {
-        "After the last round": [*_trace_final_measures(results, curves, request)],
+        f"After {describe_end(results, curves.cells)}": [*_trace_final_measures(results, curves, request)],
         "Traffic to a target": [_trace_target(results, curves, goal, request) for goal in goals],
         "Learning curves": [
             _trace_slice(results, curves, part, *axes, request) for part in slices for axes in over_rounds

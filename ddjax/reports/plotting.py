@@ -9,18 +9,19 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.figures.line_figure import PaperFigure, draw_figure
+from ddjax.experiments.figures.line_figure import PaperFigure, draw_figure, draw_into
 from ddjax.experiments.figures.panels import check_spread
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, stored_name
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.reports.curves import GAP, Curves, arrange_curves
-from ddjax.reports.labels import figure_title
+from ddjax.reports.labels import setting_title
 from ddjax.reports.notes import (
     describe_hidden_causes,
     describe_redrawn_data,
     describe_run_warnings,
     describe_shrinking_data,
 )
+from ddjax.reports.palettes import apply_palette
 from ddjax.reports.quantities import HOST_TIME, Quantity, describe_column
 from ddjax.reports.read import ResultTable, read_results
 from ddjax.reports.renaming import apply_labels
@@ -67,6 +68,8 @@ def plot_results(
     yscale: str = "",
     width: str | float = "",
     labels: Mapping[Any, str] | None = None,
+    palette: Any = None,
+    ax: Any = None,
 ) -> PaperFigure:
     """Draw a figure from the table of results; `ddjax.plot` describes the arguments."""
     for role, name in {"x": x, "y": y, "hue": hue, "style": style, "col": col}.items():
@@ -76,7 +79,10 @@ def plot_results(
     conditions = parse_where(where)
     y_name = y or f"{results.metric}_mean"
     y = _find_column(results, y or results.metric)
-    results = promote_to_settings(results, [name for name in (x, hue, style, col, *conditions) if name not in (GAP, y)])
+    variables = [hue, style, col, *conditions]
+    if results.evaluations["cell"].duplicated().any():  # with one row per run, even a cost is constant
+        variables.append(x)
+    results = promote_to_settings(results, [name for name in variables if name not in (GAP, y)])
     if MODEL in (x, hue, style, col, *conditions) and MODEL not in results.names:
         results = split_by_model(results, y)
     results = select_runs(results, conditions)
@@ -109,12 +115,15 @@ def plot_results(
     notes += describe_run_warnings(results, curves)
     panels[-1] = panels[-1]._replace(caption=" ".join([panels[-1].caption, *notes]))
     panels = apply_labels(panels, curves, ((x_name, x), (y_name, y)), col, {} if labels is None else labels)
+    panels = apply_palette(panels, results, curves, palette)
+    if ax is not None:
+        return draw_into(ax, panels, shares_y=True)
     return draw_figure(panels, width or ("page" if len(panels) > 1 else "column"), shares_y=True)
 
 
 def _list_columns(results: ResultTable) -> list[str]:
     """List the measured columns that have a value."""
-    numbers = results.cells.drop(columns=[*results.names, "place"], errors="ignore").select_dtypes(float)
+    numbers = results.cells.drop(columns=results.names, errors="ignore").select_dtypes(float)
     return [
         name
         for table in (results.evaluations, numbers)
@@ -200,7 +209,7 @@ def _split_panels(curves: Curves, col: str) -> dict[str, pd.DataFrame]:
         )
     if pd.to_numeric(pd.Series(values, dtype=str).replace("", "0"), errors="coerce").notna().all():
         values.sort(key=lambda value: float(value or 0))
-    titles = [figure_title(runs, col, value) for value in values]
+    titles = [setting_title(runs, col, value) for value in values]
     titles = titles if len({*titles}) == len(titles) else values
     parts = {
         title: runs[runs["panel"].isna() | (runs["panel"] == value)]

@@ -7,6 +7,7 @@ from ddjax.experiments.figures.panels import TRAFFIC
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, is_percentage
 from ddjax.reports.measures import report_measures
 from ddjax.reports.read import ResultTable
+from ddjax.reports.variables import split_model_column
 
 HOST_TIME = "us_per_device_step"  # what users call the column `time` of the runs, since their `time` is simulated
 
@@ -48,7 +49,7 @@ def describe_column(results: ResultTable, column: str) -> Quantity:
         return Quantity(column, label, True, phrase=f"the simulated {label}")
     measures = report_measures(results.metric, results.measured, results.own_scores)
     measure = measures.get(column) or next((entry for entry in measures.values() if entry.column == column), None)
-    name = measure.column if measure else column
+    name = measure.column if measure else split_model_column(results, column)[0]
     is_percent = is_percentage(name) and not (results.evaluations[column] > 1).any()
     is_fraction = is_percent or name.removesuffix("_mean") in ADDITIONAL_METRICS
     if not measure:

@@ -17,19 +17,22 @@ from ddjax.experiments.options.titles import algorithm_title
 from ddjax.experiments.storage.configs import read_config
 from ddjax.experiments.storage.trace_changes import TRACES, match_traces
 from ddjax.phrases import format_count
+from ddjax.reports.columns import find_settings, format_setting, format_settings, read_numbers
 from ddjax.reports.default_rates import RATE, describe_unequal_rates
 from ddjax.reports.measures import report_measures
-from ddjax.reports.record import REMEDY, RunRecord, explain_read_errors, format_as_texts
+from ddjax.reports.record import REMEDY, RunRecord, explain_read_errors
 from ddjax.reports.sources import Source, read_source
 from ddjax.simulation.divergence import FACTOR
 from ddjax.studies.wording import Fit
-from ddjax.sweeps.plan import split_copy
 from ddjax.sweeps.statistics import total_traffic_bytes
 
 # Name of a column like a flag's, which tells runs apart if files or Python objects of one name had different contents.
 VERSION = "input_version"
 NUMBERS = "{} as run"  # name of a column with the values of a setting that some runs have as a formula
 TITLE = "algorithm title"  # name of a column with the stored titles of users' algorithms
+# Names of columns that exist only while the sources are joined, and that no user's column is likely to have.
+_SOURCE, _RUN, _INPUTS, _REVISION = "source of run", "name of run", "inputs of run", "revision of run"
+_ROUNDING = 1e-4  # relative difference up to which two results of one run count as equal
 
 
 class ResultTable(NamedTuple):
@@ -58,6 +61,8 @@ class ResultTable(NamedTuple):
       fits: column → run name → the rate that a study has fitted to the run's configuration.
       titles: column → the label of its axis, for the columns of a study.
       has_selected_rounds: whether `where` has left out evaluations.
+      has_tables: whether the user gave tables, which may lack evaluations.
+      tags: the flags that are columns of texts which the user has added.
     """
 
     metric: str
@@ -76,6 +81,8 @@ class ResultTable(NamedTuple):
     fits: Mapping[str, Mapping[str, Fit]] = MappingProxyType({})
     titles: Mapping[str, str] = MappingProxyType({})
     has_selected_rounds: bool = False
+    has_tables: bool = False
+    tags: Sequence[str] = ()
 
     @property
     def own_scores(self) -> dict[str, bool]:
@@ -95,22 +102,20 @@ def find_title(runs: pd.DataFrame, algorithm: str) -> str:
     return next(iter(stored), None) or algorithm_title(algorithm)
 
 
-def _tabulate_source(source: Source) -> ResultTable:
+def _tabulate_source(source: Source, settings: Sequence[str]) -> ResultTable:
+    """Tabulate one source; its runs do not have their final values yet."""
     record = source.record
     if source.results.empty:
         raise InputError(f"{str(source.path)!r} has no row: no run has finished yet")
-    with explain_read_errors(source.path, REMEDY if source.path.suffix else ""):
-        metric, runs, evaluations = _split_results(source.results)
-        names = list(runs.columns[1:])
-        targets = pd.to_numeric(runs["target_accuracy"].str.split(",").explode()).dropna()
+    names = [name for name in settings if name in source.results]
+    with explain_read_errors(source.path, "" if source.is_table else REMEDY):
+        metric, runs, evaluations = _split_results(source, names)
+        goals = runs.get("target_accuracy", pd.Series(dtype=str))
+        targets = pd.to_numeric(goals.str.split(",").explode()).dropna()
     if metric == "accuracy" and not evaluations[metric].between(0, 1).all():
         raise InputError(f"{str(source.path)!r} has an accuracy outside 0 to 1")
-    runs, evaluations = _join_final_values(runs.assign(reason=""), evaluations, metric, record.times)
-    # Without failures, their table has no column `include`.
-    failures = pd.DataFrame(record.failures, columns=["cell", "status", "reason", *names], dtype=object)
-    runs = pd.concat([runs, failures.fillna("").astype(str).set_index("cell")])
     if migrated := {run: values for run, values in record.migrated.items() if run in runs.index}:
-        flags = pd.DataFrame.from_dict(migrated, orient="index")
+        flags = format_settings(pd.DataFrame.from_dict(migrated, orient="index"))
         runs = flags.combine_first(runs)
         names = list(dict.fromkeys([*flags, *names]))
     runs, names = _show_formulas(runs.copy(), names)
@@ -129,14 +134,14 @@ def _tabulate_source(source: Source) -> ResultTable:
         about=[about],
         names=names,
         cells=_join_run_records(_blank_zero_epsilons(runs.copy()), record.runs),  # the copy has few blocks
-        evaluations=evaluations,
+        evaluations=evaluations[evaluations["cell"].isin(runs.index)],
         targets=list(targets),
         folders={path.parent.name: path.parent for path in files},
         picked=picked,
         warnings=(*record.warnings,),
         trials=(*trials,),
         records=record.runs,
-        levels=record.levels,
+        levels={name: [format_setting(name, text) for text in texts] for name, texts in record.levels.items()},
     )
 
 
@@ -150,30 +155,50 @@ def _show_formulas(runs: pd.DataFrame, names: list[str]) -> tuple[pd.DataFrame, 
     return runs, [name for name in names if name != FORMULAS]
 
 
-def _split_results(results: pd.DataFrame) -> tuple[str, pd.DataFrame, pd.DataFrame]:
-    """Return the metric, and for the finished runs their status and settings as texts, and their evaluations."""
-    columns = list(results.columns)
-    names = columns[columns.index("status") + 1 : columns.index("round")]
-    results = results[results["status"] == "done"]
-    metric = _common_metric(find_main_metrics(columns))
+def _split_results(source: Source, names: list[str]) -> tuple[str, pd.DataFrame, pd.DataFrame]:
+    """Return the metric, the runs with their status and settings as texts, and the evaluations of the finished runs."""
+    results, record = source.results, source.record
+    texts = format_settings(results[["cell", "status", *names]])
+    owners = texts.groupby([*texts], sort=False).ngroup()
+    runs = texts[~owners.duplicated()]
+    runs = pd.concat([runs, _list_failed_runs(source, runs)], ignore_index=True).fillna("")
+    reasons = {row["cell"]: row["reason"] for row in record.failures}
+    runs["reason"] = [reasons.get(run, "") for run in runs["cell"]]
+    runs["time"] = runs["cell"].map(record.times).astype(float)
+    namesakes = runs.groupby("cell").cumcount()
+    runs["cell"] = [f"{run} #{number}" if number else run for run, number in zip(runs["cell"], namesakes, strict=True)]
+
+    metric = _common_metric(find_main_metrics(results.columns))
+    done = results[texts["status"] == "done"]
+    measured = read_numbers(done.drop(columns=[*texts]))
     aliases = {measure.column: name for name, measure in report_measures(metric).items() if measure.column}
-    measured = results[columns[columns.index("round") :]].replace("", "nan").astype(float)
     evaluations = measured.reindex(columns=list(aliases)).rename(columns=aliases)
-    evaluations = evaluations.join(measured.drop(columns=[*aliases.values(), *names], errors="ignore"))
-    evaluations["megabytes"] = total_traffic_bytes(results) / results["devices"].astype(float) / 1e6
+    evaluations = evaluations.join(measured.drop(columns=[*aliases.values()], errors="ignore"))
+    evaluations["megabytes"] = total_traffic_bytes(measured) / done["devices"].astype(float) / 1e6
     if not np.isfinite(evaluations[["round", metric, "megabytes"]]).all(axis=None):
         raise ValueError("a row of a finished run lacks a number")
-    evaluations = evaluations.assign(cell=results["cell"].astype(str)).sort_values("round")
-    runs = format_as_texts(results.drop_duplicates("cell")[["cell", "status", *names]])
+    evaluations["cell"] = owners[done.index].map(runs["cell"])
     return metric, runs.set_index("cell"), evaluations
 
 
-def _join_final_values(
-    runs: pd.DataFrame, evaluations: pd.DataFrame, metric: str, times: Mapping[str, float]
-) -> tuple[pd.DataFrame, pd.DataFrame]:
+def _list_failed_runs(source: Source, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the failed runs, which have no rows, with the tags of their other seeds among the `runs`.
+
+    If the user has filtered out runs, this leaves only the failed seeds of the remaining configurations.
+    """
+    rows = [row for row in source.record.failures if row["status"] == "failed"]
+    if not rows:
+        return runs[:0]
+    failed = format_settings(pd.DataFrame(rows).filter(runs.columns))
+    configurations = runs.drop(columns=["cell", "status", "seed"]).drop_duplicates()
+    is_filtered = source.is_table and source.record.runs.keys() - {*runs["cell"]}
+    return failed.merge(configurations, how="inner" if is_filtered else "left")
+
+
+def _join_final_values(runs: pd.DataFrame, evaluations: pd.DataFrame, metric: str) -> tuple[pd.DataFrame, pd.DataFrame]:
     """Give each run the values of its last evaluation, unless it has diverged; return the runs and the evaluations."""
-    last = evaluations.drop_duplicates("cell", keep="last").set_index("cell").drop(columns="round")
-    last = last.assign(time=pd.Series(times, dtype=float))
+    last = evaluations.drop_duplicates("cell", keep="last").set_index("cell")
+    last = last.drop(columns=["round", *runs], errors="ignore")
     runs = runs.join(last)
     if metric == "mse":  # earlier versions stored diverged runs as done
         increased = last[metric].gt(FACTOR * evaluations.groupby("cell")[metric].first())  # the order of runs differs
@@ -186,11 +211,12 @@ def _join_final_values(
 
 
 def _join_run_records(runs: pd.DataFrame, records: Mapping[str, RunRecord]) -> pd.DataFrame:
-    """Add the columns `inputs`, `revision` and `RATE`."""
+    """Add the columns `_INPUTS`, `_REVISION` and `RATE`."""
     # A failed run has no record, but all runs of a sweep read the same version of an input.
     common = {key: digest for record in records.values() for key, digest in record.inputs.items()}
     rows = [records.get(run) or RunRecord(0, common, {}) for run in runs.index]
-    runs = runs.assign(inputs=[row.inputs for row in rows], revision=[row.revision for row in rows])
+    runs[_INPUTS] = pd.Series([row.inputs for row in rows], runs.index)
+    runs[_REVISION] = [row.revision for row in rows]
     runs[RATE] = np.array([row.automatic.get("learning_rate") for row in rows], float)
     return runs
 
@@ -212,9 +238,8 @@ def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.D
 
     def keys(table: pd.DataFrame) -> pd.MultiIndex:
         # The two tables can write a number or an unused setting differently.
-        texts = _blank_zero_epsilons(table[names]).replace("none", "")
-        numbers = texts.apply(pd.to_numeric, errors="coerce")
-        return pd.MultiIndex.from_frame(numbers.astype(object).where(numbers.notna(), texts))
+        texts = _blank_zero_epsilons(format_settings(table[names]))
+        return pd.MultiIndex.from_frame(texts.replace("none", ""))
 
     return runs[keys(runs).isin(keys(choices[choices["bytes_budget"] == "inf"]))], frozenset(picked)
 
@@ -229,7 +254,9 @@ def read_example_counts(folder: Path) -> dict[str, Any]:
 
 def _common_metric(metrics: Iterable[str]) -> str:
     """Return the metric that all sweeps have; raise `InputError` if there are several metrics."""
-    metric, *conflicts = sorted({*metrics})
+    metric, *conflicts = sorted({*metrics}) or [""]
+    if not metric:
+        raise InputError("the results have no column with a mean score, such as accuracy_mean")
     if conflicts:
         raise InputError(
             f"sweeps that measure {metric} and sweeps that measure {conflicts[0]} cannot share a report; write one for "
@@ -243,7 +270,7 @@ def _number_versions(sweeps: list[ResultTable]) -> dict[str, dict[tuple[int, str
     traces = [sweep.about[0][TRACES] for sweep in sweeps]
     versions: dict[str, dict[tuple[int, str], int]] = {}
     for place, sweep in enumerate(sweeps):
-        for key, digest in dict.fromkeys(item for inputs in sweep.cells["inputs"] for item in inputs.items()):
+        for key, digest in dict.fromkeys(item for inputs in sweep.cells[_INPUTS] for item in inputs.items()):
             numbers = versions.setdefault(key, {})
             version = max(numbers.values(), default=0) + 1
             for (earlier_place, earlier_digest), number in numbers.items():
@@ -267,7 +294,7 @@ def _tell_versions_apart(sweeps: list[ResultTable]) -> list[ResultTable]:
     def rename(place: int, sweep: ResultTable) -> ResultTable:
         versions = [
             ", ".join(f"{short[key]} version {changed[key][place, inputs[key]]}" for key in changed if key in inputs)
-            for inputs in sweep.cells["inputs"]
+            for inputs in sweep.cells[_INPUTS]
         ]
         cells = sweep.cells.assign(**{VERSION: versions})
         sweep = sweep._replace(names=[*sweep.names, VERSION], cells=cells, warnings=(*sweep.warnings, *notes))
@@ -294,7 +321,7 @@ def _tell_namesakes_apart(sweeps: list[ResultTable]) -> list[ResultTable]:
     first: dict[str, dict[Any, Any]] = {}
     renamed = []
     for place, sweep in enumerate(sweeps):
-        settings = sweep.cells[sweep.names].drop(columns=["target_accuracy", LABEL], errors="ignore").to_dict("records")
+        settings = sweep.cells[sweep.names].drop(columns="target_accuracy", errors="ignore").to_dict("records")
         names = {}
         for run, values in zip(sweep.cells.index, settings, strict=True):
             texts = {name: text for name, text in values.items() if text}
@@ -304,64 +331,96 @@ def _tell_namesakes_apart(sweeps: list[ResultTable]) -> list[ResultTable]:
 
 
 def read_results(sources: Sequence[Any]) -> ResultTable:
-    """Read sweeps and runs into one table; a run that is in several of them counts once, with its latest revision.
-
-    Each source is the folder or the URL of a sweep or of a run, or the result of `ddjax.sweep` or `ddjax.train`.
+    """Read what `read_source` reads into one table, in which the rows with the same settings are one run.
 
     Raises:
-      InputError: a file is missing or damaged, no run has finished, or runs have different metrics.
+      InputError: a file is missing or damaged, no run has finished, runs have different metrics, or a table has
+        different results that nothing tells apart.
     """
     sources = [*map(read_source, sources)]
-    sweeps = _tell_namesakes_apart(_tell_versions_apart([*map(_tabulate_source, sources)]))
-    about = [sweep.about[0] for sweep in sweeps]
-    names = list(dict.fromkeys(name for sweep in sweeps for name in sweep.names))
-    runs = pd.concat([sweep.cells.assign(source=number) for number, sweep in enumerate(sweeps)])
-    runs = runs.fillna(dict.fromkeys(names, "")).copy()  # in few blocks
-    position = {name: number for number, name in enumerate(name for sweep in about for name in sweep["cells"])}
-    runs = runs.assign(place=runs.index.map(position), lost=runs["status"] != "done")
-    runs = runs.sort_values(["place", "lost"]).assign(order=range(len(runs)))  # in the order of the plan
+    settings, tags = find_settings(sources)
+    sweeps = [_tabulate_source(source, settings) for source in sources]
+    sweeps = _tell_namesakes_apart(_tell_versions_apart(sweeps))
     metric = _common_metric(sweep.metric for sweep in sweeps)
-    has_other_default = runs[RATE].dropna().ne(0.05).any()
-    if metric == "accuracy" and not has_other_default and "0.05" in set(runs.get("learning_rate", ())):
-        runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
-    runs = runs.sort_values(["lost", "revision", "order"], ascending=[True, False, True])
-    identity = runs[[name for name in names if name not in ("target_accuracy", LABEL)]]
-    runs = runs[~identity.assign(_copy=[split_copy(name)[1] for name in runs.index]).duplicated()].sort_values("order")
+    names = [*dict.fromkeys(name for sweep in sweeps for name in (*settings, *sweep.names) if name != FORMULAS)]
+    copies = _list_copies(sweeps, names)
+    runs = copies.drop_duplicates(_RUN).sort_index().set_index("cell")
     if not (runs["status"] == "done").any():
         reasons = sources[0].path.with_name("failures.csv")
         raise InputError(f"no run has finished successfully; {str(reasons)!r} has the reasons")
-    by_source = [runs.index[runs["source"] == number] for number in range(len(sweeps))]
-    evaluations = pd.concat(
-        [
-            sweep.evaluations[sweep.evaluations["cell"].isin(index)]
-            for sweep, index in zip(sweeps, by_source, strict=True)
-        ]
-    )
+    evaluations, conflicts = _merge_evaluations(sources, sweeps, copies)
     warnings = [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
     warnings += describe_unequal_rates(runs, names)
-    scores = pd.concat([sweep.evaluations for sweep in sweeps]).groupby(["cell", "round"])[metric].nunique()
-    if conflicts := len({run for run, *_ in scores.index[scores > 1]}):
+    if conflicts:
         count = format_count(conflicts, "run")
         warnings.append(f"for {count}, several results are given that differ; the report uses only one of them")
-    evaluations = evaluations.drop_duplicates(["cell", "round"])
-    targets = sorted({target for sweep in sweeps for target in sweep.targets})
-    run_folders = {name: path for sweep in reversed(sweeps) for name, path in sweep.folders.items()}
-    run_folders |= {
-        run: s.folders[run] for s, index in zip(sweeps, by_source, strict=True) for run in index if run in s.folders
-    }
-    picked = frozenset[str]().union(*(sweep.picked for sweep in sweeps))
-    runs = runs.drop(columns=["inputs", "revision", "source", "order", RATE])
-    trials = tuple(dict.fromkeys(item for sweep in sweeps for item in sweep.trials))
-    records = {
-        run: sweep.records[run]
-        for sweep, index in zip(sweeps, by_source, strict=True)
-        for run in index
-        if run in sweep.records
-    }
-    levels = list_levels(runs, names, [sweep.levels for sweep in sweeps])
+    origins = {str(run): sweeps[number] for run, number in runs[_SOURCE].items()}
+    folders = {run: path for sweep in reversed(sweeps) for run, path in sweep.folders.items()}
+    runs = runs.drop(columns=[_INPUTS, _REVISION, _SOURCE, _RUN, RATE])
+    runs, evaluations = _join_final_values(runs, evaluations, metric)
     return ResultTable(
-        metric, about, names, runs, evaluations, targets, run_folders, picked, (*warnings,), trials, records, levels
+        metric=metric,
+        about=[sweep.about[0] for sweep in sweeps],
+        names=names,
+        cells=runs,
+        evaluations=evaluations,
+        targets=sorted({target for sweep in sweeps for target in sweep.targets}),
+        folders=folders | {run: sweep.folders[run] for run, sweep in origins.items() if run in sweep.folders},
+        picked=frozenset(name for sweep in sweeps for name in sweep.picked),
+        warnings=(*warnings,),
+        trials=(*dict.fromkeys(item for sweep in sweeps for item in sweep.trials),),
+        records={run: sweep.records[run] for run, sweep in origins.items() if run in sweep.records},
+        levels=list_levels(runs, names, [sweep.levels for sweep in sweeps]),
+        has_tables=any(source.is_table for source in sources),
+        tags=tags,
     )
+
+
+def _list_copies(sweeps: Sequence[ResultTable], names: list[str]) -> pd.DataFrame:
+    """List the runs of all sweeps, indexed in the order of their plans, with the name `_RUN` that all copies share.
+
+    The preferred copy of a run comes first: a finished one, with the latest revision.
+    """
+    runs = pd.concat([sweep.cells.assign(**{_SOURCE: number}) for number, sweep in enumerate(sweeps)])
+    runs = runs.fillna(dict.fromkeys(names, "")).copy()  # in few blocks
+    planned = [run for sweep in sweeps for run in sweep.about[0]["cells"]]
+    positions = runs.index.map({run: number for number, run in enumerate(planned)})
+    runs = runs.iloc[np.argsort(positions.to_numpy(float), kind="stable")].reset_index(names="cell")
+    has_other_default = runs[RATE].dropna().ne(0.05).any()
+    if sweeps[0].metric == "accuracy" and not has_other_default and "0.05" in set(runs.get("learning_rate", ())):
+        runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
+    runs = runs.iloc[np.lexsort([-runs[_REVISION], runs["status"] != "done"])]
+    same_runs = runs.groupby([name for name in names if name != "target_accuracy"], sort=False)
+    return runs.assign(**{_RUN: same_runs["cell"].transform("first")})
+
+
+def _merge_evaluations(
+    sources: Sequence[Source], sweeps: Sequence[ResultTable], copies: pd.DataFrame
+) -> tuple[pd.DataFrame, int]:
+    """Return one row per run and round, and the number of runs whose scores differ between folders.
+
+    The records of folders show that such a run was repeated, so its preferred copy counts. A table is refused instead.
+    """
+    rows = pd.concat([sweep.evaluations.assign(**{_SOURCE: number}) for number, sweep in enumerate(sweeps)])
+    rows = copies[["cell", _SOURCE, _RUN]].merge(rows)
+    values = rows.drop(columns=["cell", _SOURCE]).groupby([_RUN, "round"])
+    differs = values.max() - values.min() > _ROUNDING * values.max().abs() + 1e-9
+    differs = differs.groupby(_RUN).any()
+    outcomes = copies[copies["status"] != "failed"].groupby(_RUN)["status"].nunique()
+    differs["status"] = outcomes > 1
+    conflicts = differs.index[differs.any(axis=1)]
+    for run, number in copies.loc[copies[_RUN].isin(conflicts), [_RUN, _SOURCE]].to_numpy():
+        if sources[number].is_table:
+            raise InputError(
+                f"rows of the run {run} have the same settings but differ in {differs.loc[run].idxmax()}; drop one "
+                "version, or tell them apart by a column of texts, as in "
+                "pd.concat([a.assign(variant='old'), b.assign(variant='new')])"
+            )
+    is_preferred = rows[_SOURCE] == rows.groupby(_RUN)[_SOURCE].transform("first")
+    rows = rows[is_preferred | ~rows[_RUN].isin(conflicts)]
+    merged = rows.groupby(["round", _RUN], as_index=False).first()
+    merged["cell"] = merged.pop(_RUN)
+    return merged.drop(columns=_SOURCE), int(differs[[sweeps[0].metric, "status"]].any(axis=1).sum())
 
 
 def list_levels(

@@ -58,6 +58,7 @@ class SweepRecord(NamedTuple):
       titles: name → title, for the user's algorithms.
       traces: the records of the user's traced code.
       warnings: corrected faults that concern the runs, and doubts about the selection.
+      settings: names of the settings; tables carry them since 0.9.
     """
 
     folder: str
@@ -72,6 +73,7 @@ class SweepRecord(NamedTuple):
     titles: dict[str, str]
     traces: list[Mapping[str, Any]]
     warnings: list[str]
+    settings: Sequence[str] = ()
 
 
 def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Mapping[str, Any]]) -> SweepRecord:
@@ -149,6 +151,7 @@ def read_record(plan: StoredPlan, tables: tuple[pd.DataFrame, pd.DataFrame] | No
         warnings = [*map(str, json.loads(path.read_text("utf-8")))] if path.exists() else []
     return record._replace(
         levels=_list_levels(plan.runs.values()),
+        settings=[*dict.fromkeys(name for values in plan.stored_runs.values() for name in values)],
         migrated=migrated,
         times=times,
         failures=_list_rows(failures),

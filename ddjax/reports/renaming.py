@@ -9,7 +9,7 @@ from ddjax.experiments.figures.panels import Line, Markup, Panel
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES
 from ddjax.experiments.options.titles import legend_title
 from ddjax.reports.curves import Curves
-from ddjax.reports.labels import figure_title
+from ddjax.reports.labels import setting_title
 
 
 def apply_labels(
@@ -68,7 +68,7 @@ class _Renamer:
 
     def rename_title(self, shown: str, name: str) -> str:
         runs = self._curves.cells
-        values = [value for value in runs[name].unique() if figure_title(runs, name, value) == shown] if name else []
+        values = [value for value in runs[name].unique() if setting_title(runs, name, value) == shown] if name else []
         return self._rename_value(shown, name, values[0]) if values else self._rename(shown)
 
     def rename_curve(self, line: Line) -> str:

@@ -1,4 +1,4 @@
-"""Readers of the sources of a report: the folders and URLs of sweeps and runs, runs in memory, and DataFrames."""
+"""Readers of the sources of a report: the folders and URLs of sweeps and runs, runs in memory, and tables."""
 
 import dataclasses
 import hashlib
@@ -12,7 +12,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.configs import holds_run
+from ddjax.experiments.storage.configs import holds_run, holds_sweep
 from ddjax.experiments.storage.mirror import Mirror, download_folder
 from ddjax.experiments.trained.run import TrainedRun
 from ddjax.reports.record import (
@@ -20,7 +20,6 @@ from ddjax.reports.record import (
     SweepRecord,
     explain_read_errors,
     find_record,
-    format_as_texts,
     make_record,
     read_record,
     read_texts,
@@ -40,34 +39,41 @@ class Source(NamedTuple):
       record: the rest.
       path: the file of `results`, for error messages.
       location: the folder or the URL as the user gave it; empty for results in memory.
+      is_table: whether the user gave a table, and so may have changed it.
     """
 
     results: pd.DataFrame
     record: SweepRecord
     path: Path
     location: str = ""
+    is_table: bool = False
 
 
 def read_source(source: Any) -> Source:
-    """Read what `ddjax.sweep` or `ddjax.train` returned, or the folder or the URL of either.
+    """Read what `ddjax.sweep` or `ddjax.train` returned, the folder or the URL of either, or a CSV file of results.
 
     Raises:
       InputError: the source is of another kind, or a file is missing or damaged.
     """
     if isinstance(source, str | os.PathLike):
-        folder = download_folder(source, r"[^/]*\.(csv|json)|failed/.*|cells/[^/]+/[^/]+")
-        stored = _read_run(TrainedRun(folder, say=lambda text: None)) if holds_run(folder) else _read_sweep(folder)
-        return stored._replace(location=os.fspath(source))
+        return _read_location(source)._replace(location=os.fspath(source))
     if isinstance(source, TrainedRun):
         return _read_run(source)
     if not isinstance(source, pd.DataFrame):
         kind = type(source).__name__
         raise InputError(f"results are what ddjax.sweep or ddjax.train returned, or their folders; got a {kind}")
-    if source.empty:
-        raise InputError("the table of results is empty: no run has finished yet, or a filter has left none")
-    if missing := [name for name in ("cell", "status", "algorithm", "seed", "round") if name not in source]:
-        raise InputError(f"the table lacks the columns {', '.join(missing)}, which the results of ddjax.sweep have")
     return _read_frame(source)
+
+
+def _read_location(location: str | os.PathLike) -> Source:
+    path = Path(location).expanduser()
+    if path.name == "results.csv" and holds_sweep(path.parent):
+        return _read_sweep(path.parent)
+    if path.is_file():
+        with explain_read_errors(path):
+            return _read_frame(read_texts(path))._replace(path=path)
+    folder = download_folder(location, r"[^/]*\.(csv|json)|failed/.*|cells/[^/]+/[^/]+")
+    return _read_run(TrainedRun(folder, say=lambda text: None)) if holds_run(folder) else _read_sweep(folder)
 
 
 def _read_sweep(folder: Path) -> Source:
@@ -82,24 +88,24 @@ def _read_sweep(folder: Path) -> Source:
 
 
 def _read_frame(results: pd.DataFrame) -> Source:
+    if results.empty:
+        raise InputError("the table of results is empty: no run has finished yet, or a filter has left none")
+    needed = "cell", "status", "algorithm", "seed", "devices", "round", "bytes_sent_total"
+    if missing := [name for name in needed if name not in results]:
+        raise InputError(f"the table lacks the columns {', '.join(missing)}, which the results of ddjax.sweep have")
+    if results.columns.has_duplicates:
+        raise InputError(f"the table has several columns named {results.columns[results.columns.duplicated()][0]!r}")
     record = find_record(results)
-    results = results.reset_index(drop=True)
+    results = results.reset_index(drop=True).rename(columns=str)
     results.attrs = {}
-    # A column of texts that the user has added is treated as a setting.
-    measured = results.iloc[:, results.columns.get_loc("round") :]
-    texts = measured.select_dtypes(exclude="number").replace("", None)
-    added = [name for name in texts if pd.to_numeric(texts[name], errors="coerce").count() < texts[name].count()]
-    results = results[[*results.columns.drop(measured.columns), *added, *measured.columns.drop(added)]]
-    # The user may have filtered the table, which has rows for diverged runs, but none for failed ones.
-    reasons = {row["cell"]: row["reason"] for row in record.failures}
-    diverged = format_as_texts(results[results["status"] == "diverged"].drop_duplicates("cell"))
-    failures = [{**row, "reason": reasons.get(row["cell"], "")} for _, row in diverged.iterrows()]
-    failures += [row for row in record.failures if row["status"] == "failed"]
-    return Source(results, record._replace(failures=failures), Path(record.folder, "results"))
+    is_row_number = results.columns.str.fullmatch(r"(index|level_0|Unnamed: [\d.]+)?")  # as pandas names its index
+    return Source(results.loc[:, ~is_row_number], record, Path(record.folder, "results"), is_table=True)
 
 
 def _read_run(run: TrainedRun) -> Source:
-    config, metrics = run._config, run.metrics
+    config = run._config
+    summary = run.summary  # refuses an unfinished run
+    metrics = run.metrics
     flags = {
         name: value for name, value in config["flags"].items() if name in BUILTIN_LISTED or name not in vars(Settings)
     }
@@ -116,13 +122,12 @@ def _read_run(run: TrainedRun) -> Source:
         "include": config["include"] + config.get("objects", ""),
         "target_accuracy": config["flags"]["target_accuracy"],
     }
-    flags["rounds"] = run.summary["rounds"]  # fewer if a callback stopped the run; an unfinished folder has no summary
     name = f"{flags['algorithm']}-{hashlib.sha256(repr(flags).encode()).hexdigest()[:10]}"
     results = pd.DataFrame({"cell": name, "status": "done", **flags}, metrics.index).join(metrics)
     if "spectral_gap" not in flags:  # a user's setting may be older than this column
-        results = results.assign(spectral_gap=run.summary.get("spectral_gap")).astype({"spectral_gap": float})
+        results = results.assign(spectral_gap=summary.get("spectral_gap")).astype({"spectral_gap": float})
     record = make_record(str(run.path or ""), {**config, "command": "train"}, {name: config})
-    return Source(results, record, Path(run.path or "run", "metrics.csv"))
+    return Source(results, record._replace(settings=[*flags]), Path(run.path or "run", "metrics.csv"))
 
 
 def _has_results(run: Path) -> bool:

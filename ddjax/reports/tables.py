@@ -16,7 +16,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title
 from ddjax.models import MODELS
 from ddjax.reports.curves import Curves
-from ddjax.reports.labels import describe_absence, setting_title
+from ddjax.reports.labels import describe_absence, name_setting, setting_title
 from ddjax.reports.measures import report_measures
 from ddjax.reports.quantities import describe_column
 from ddjax.reports.read import ResultTable
@@ -48,18 +48,14 @@ class Table(NamedTuple):
       rows: rows of the table; each value is a string, or a pair of a string and the number to use when sorting.
       sortable: whether the HTML table can be sorted by clicking on a column's name.
       bold: row and column of each value that the HTML table sets in bold.
-      percent: names of the columns whose values are percentages, which their printed headings say.
+      titles: the printed headings, if they are not the names.
     """
 
     head: Sequence[str]
     rows: Sequence[Sequence[str | tuple[str, float]]]
     sortable: bool = False
     bold: Collection[tuple[int, int]] = ()
-    percent: Collection[str] = ()
-
-    @property
-    def _headings(self) -> list[str]:
-        return [f"{name} (%)" if name in self.percent else name for name in self.head]
+    titles: Sequence[str] = ()
 
     def frame(self) -> pd.DataFrame:
         """Return the texts of the table as a DataFrame."""
@@ -68,7 +64,7 @@ class Table(NamedTuple):
     def html(self) -> str:
         """Write the table as HTML."""
         header = '<button type="button">{}</button>' if self.sortable else "{}"
-        head = "".join(f'<th scope="col">{header.format(html.escape(name))}</th>' for name in self._headings)
+        head = "".join(f'<th scope="col">{header.format(html.escape(name))}</th>' for name in self.titles or self.head)
         lines = []
         for index, row in enumerate(self.rows):
             (name, _), *entries = map(_text_and_value, row)
@@ -91,7 +87,7 @@ class Table(NamedTuple):
             columns = columns[:-1] + r"p{.5\linewidth}"
         head, *rows = (
             " & ".join(escape_latex(_text_and_value(entry)[0]) for entry in row) + r" \\"
-            for row in (self._headings, *self.rows)
+            for row in (self.titles or self.head, *self.rows)
         )
         lines = [r"% \usepackage{booktabs}", rf"\begin{{tabular}}{{{columns}}}", r"\toprule", head, r"\midrule"]
         return "\n".join([*lines, *rows, r"\bottomrule", r"\end{tabular}", ""])
@@ -122,8 +118,11 @@ def build_tables(
     by_name = {"results": _results_table(sweep, curves, summary, goals, spread)}
     if not (failures := curves.cells[curves.cells["status"] != "done"]).empty:
         columns = [*([curves.x] if curves.x else []), "seed", "status", "reason"]
-        rows = [[curves.labels[c["curve"]], *(str(c[name]) for name in columns)] for c in failures.to_dict("records")]
-        by_name["failures"] = Table(["curve", *columns], rows)
+        rows = [
+            [legend_title(curves.labels[c["curve"]]), *(str(c[name]) for name in columns)]
+            for c in failures.to_dict("records")
+        ]
+        by_name["failures"] = Table(["curve", *columns], rows, titles=["curve", *map(name_setting, columns)])
     return by_name | {"settings": _settings_table(sweep, curves), "origins": _provenance_table(sweep)}
 
 
@@ -142,7 +141,7 @@ def _results_table(sweep: ResultTable, curves: Curves, summary: pd.DataFrame, go
     relapses = {f"to {goal:g}": find_relapses(sweep, goal)["fell"] for goal in goals}
     fell = {name: runs.reindex(curves.cells.index, fill_value=False) for name, runs in relapses.items()}
     marked = curves.cells.assign(**fell).groupby(["curve", "x"], dropna=False)[[*fell]].any()
-    rows = []
+    rows: list[list[Any]] = []
     for row, marks in zip(summary.to_dict("records"), (marks for _, marks in marked.iterrows()), strict=True):
         failures = ", ".join(f"{row[status]} {status}" for status in ("diverged", "failed") if row[status])
         tick = f"{row['x']:,g}" if row["x"] == row["x"] else ""
@@ -150,7 +149,7 @@ def _results_table(sweep: ResultTable, curves: Curves, summary: pd.DataFrame, go
             tick = describe_absence(curves.cells, curves.x)
         rows.append(
             [
-                curves.labels[row["curve"]],
+                legend_title(curves.labels[row["curve"]]),
                 *([(tick, row["x"])] if curves.x else []),
                 (str(row["done"]), row["done"]),
                 *((_format_entry(row, name, name in percent, spread, marks.get(name)), row[name]) for name in columns),
@@ -158,7 +157,8 @@ def _results_table(sweep: ResultTable, curves: Curves, summary: pd.DataFrame, go
             ]
         )
     head = ["curve", *([curves.x] if curves.x else []), "seeds", *columns.values(), "not done"]
-    return Table(head, rows, sortable=True, percent=[headings[name] for name in percent])
+    units = {headings[name]: " (%)" for name in percent}
+    return Table(head, rows, sortable=True, titles=[name_setting(name) + units.get(name, "") for name in head])
 
 
 def _format_entry(row: Mapping[Any, Any], name: str, is_percent: bool, spread: str, fell_below: Any) -> str:

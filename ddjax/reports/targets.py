@@ -8,8 +8,23 @@ from ddjax.experiments.options.titles import legend_title
 from ddjax.reports.curves import Curves, silent_curves
 from ddjax.reports.labels import setting_title
 from ddjax.reports.quantities import Quantity
-from ddjax.reports.read import ResultTable
+from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.tracing import describe_setting_axis, trace_final_values
+
+LACKS_EVALUATIONS = "The cost of reaching a target is unknown, because earlier evaluations were filtered out"
+
+
+def lacks_evaluations(results: ResultTable) -> bool:
+    """Return whether the user has left out an evaluation between round 0 and the last given round of some run."""
+    if not (results.has_tables or results.has_selected_rounds):
+        return False
+    rows = results.evaluations
+    rounds = rows.groupby("cell")["round"]
+    if "eval_every" not in results.names:
+        return bool(rounds.min().any())
+    periods = pd.to_numeric(results.cells.get(NUMBERS.format("eval_every"), results.cells["eval_every"]))
+    gaps = rows["round"] - rounds.shift(fill_value=0)
+    return bool((gaps > rows["cell"].map(periods)).any())
 
 
 def find_relapses(results: ResultTable, target: float) -> pd.DataFrame:

@@ -9,11 +9,10 @@ import pandas as pd
 
 from ddjax.experiments.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
 from ddjax.experiments.options.conditions import PRIVACY
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES
 from ddjax.experiments.options.titles import legend_title
 from ddjax.reports.curves import GAP, Curves, summarize_by_round
-from ddjax.reports.labels import describe_absence
-from ddjax.reports.notes import name_runs
+from ddjax.reports.labels import describe_absence, name_setting
+from ddjax.reports.notes import describe_end, name_runs
 from ddjax.reports.quantities import Quantity
 from ddjax.reports.read import ResultTable
 from ddjax.studies.wording import ABOUT_FITS
@@ -41,6 +40,7 @@ def trace_progress(
     sentences = [f"{_capitalize(subject)} against {x.phrase or x.label}.", panel.caption]
     if levels := [line.label for line in lines if line.is_level]:
         sentences.append(f"A horizontal line is the final value of a curve that has no such cost: {'; '.join(levels)}.")
+    sentences += _describe_unequal_seeds(results, curves, runs)
     drawn = [line.curve for line in lines if len(line.x)]
     sentences += _describe_omissions(results, curves, runs, runs[~runs["curve"].isin(drawn)], y)
     return panel._replace(caption=" ".join(sentences))
@@ -102,12 +102,20 @@ def _describe_final_values(results: ResultTable, runs: pd.DataFrame, y: Quantity
     if y.column not in results.evaluations:
         return y.description or f"{_capitalize(y.label)}."
     sentence = y.description or f"{_capitalize(y.label)} after the last round."
-    last = results.evaluations.groupby("cell")["round"].max().reindex(runs.index).dropna()
-    planned = pd.to_numeric(runs.reindex(last.index, columns=["rounds"])["rounds"], errors="coerce")
-    if not results.has_selected_rounds and (results.titles or not (last < planned).any()):  # a study may stop early
-        return sentence
-    words = f"round {last.iloc[0]:,.0f}" if last.nunique() == 1 else "the last selected round"
-    return sentence.replace("the last round", words)
+    return sentence.replace("the last round", describe_end(results, runs))
+
+
+def _describe_unequal_seeds(results: ResultTable, curves: Curves, runs: pd.DataFrame) -> list[str]:
+    """Name the curves that end early, since a mean of the seeds that remain after early stopping would be biased."""
+    rows = results.evaluations[["cell", "round"]]
+    texts = []
+    for curve, members in runs[runs["status"] == "done"].groupby("curve"):
+        counts = rows.loc[rows["cell"].isin(members.index), "round"].value_counts()
+        end = counts.index[counts == len(members)].max()
+        if end < counts.index.max():
+            label = legend_title(curves.labels[int(str(curve))])
+            texts.append(f"{label} in round {end:,.0f} of {counts.index.max():,.0f}")
+    return [f"A curve ends with its shortest seed: {'; '.join(texts)}."] if texts else []
 
 
 def _describe_omissions(
@@ -134,7 +142,7 @@ def describe_setting_axis(curves: Curves) -> Quantity:
     name, runs = curves.x, curves.cells
     ticks = runs["x"].dropna()
     is_wide = len(ticks) > 0 and 0 < 10 * ticks.min() <= ticks.max()
-    label = ESTABLISHED_NAMES.get(name, name).replace("_", " ")
+    label = name_setting(name)
     if curves.categories or not name:
         return Quantity(name, label)
     if name != GAP and ((runs["x"] == 0) & (runs[name] == "")).any():

@@ -16,6 +16,7 @@ from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.record import RunRecord
 
 MODEL = "model"  # the architecture of a group of devices, whereas the setting `models` names those of all groups
+WHOLE_RUN = "whole run"  # name of a column with the run from which `split_by_model` has taken a group
 _FIELDS = builtin_fields(Settings)
 
 
@@ -58,7 +59,7 @@ def parse_where(where: Mapping[str, Any] | str | None) -> dict[str, list[str]]:
         return {name: split_formulas(values) for name, _, values in parts}
     if not isinstance(where, Mapping | None):
         raise InputError(f"where maps settings to their values, as in {{'topology': 'ring'}}; got {where!r}")
-    return {name: [*map(_format_wanted, _as_list(values))] for name, values in (where or {}).items()}
+    return {name: [*map(format_wanted, _as_list(values))] for name, values in (where or {}).items()}
 
 
 def _as_list(values: Any) -> list[Any]:
@@ -66,7 +67,7 @@ def _as_list(values: Any) -> list[Any]:
     return [*values] if is_list else [values]
 
 
-def _format_wanted(value: Any) -> str:
+def format_wanted(value: Any) -> str:
     """Return the text by which the results know a value, which may be an object such as a user's method."""
     if value is None:
         return ""
@@ -89,8 +90,8 @@ def select_runs(results: ResultTable, where: Mapping[str, list[str]]) -> ResultT
         if flag == "round":
             continue
         name = find_variable(results, flag, "setting for where")
-        is_unused = (runs[name] == "") & ~has_blank_value(runs, name)
-        matches = [_match_value(results, name, value) for value in values]
+        is_unused = (runs[name] == "") & ~match_value(results, name, "none")
+        matches = [match_value(results, name, value) for value in values]
         for value, match in zip(values, matches, strict=True):
             if not match.any():
                 raise unknown_name_error(f"value of {flag}", value, [text or "none" for text in runs[name].unique()])
@@ -106,7 +107,7 @@ def select_runs(results: ResultTable, where: Mapping[str, list[str]]) -> ResultT
     return _select_rounds(selected, where["round"]) if "round" in where else selected
 
 
-def _match_value(results: ResultTable, name: str, value: str) -> pd.Series:
+def match_value(results: ResultTable, name: str, value: str) -> pd.Series:
     """Return which runs have a value as it was written, as their formula gave it, or as ddjax chose it."""
     runs = results.cells
     texts = runs[name]
@@ -116,12 +117,12 @@ def _match_value(results: ResultTable, name: str, value: str) -> pd.Series:
     number = pd.to_numeric(pd.Series([value]), errors="coerce")[0]
     matches = pd.Series(False, runs.index)
     for spelling in (texts, runs.get(NUMBERS.format(name), texts), pd.Series(automatic, runs.index)):
-        matches |= (spelling == value) | (pd.to_numeric(spelling, errors="coerce") == number)
+        matches |= (spelling == value) | np.isclose(pd.to_numeric(spelling, errors="coerce"), number, 1e-11, 0)
     if value.lower() in ("true", "false"):
-        matches |= texts == value.capitalize()
+        matches |= texts.isin([value.capitalize(), "1" if value.lower() == "true" else "0"])
     default = _FIELDS[name].default if name in _FIELDS else ""
     if value in ("none", str(default)) or number == default:
-        matches |= has_blank_value(runs, name)
+        matches |= (texts == "") if name in (LABEL, *results.tags) else has_blank_value(runs, name)
     return matches
 
 
@@ -136,7 +137,8 @@ def _select_rounds(results: ResultTable, texts: list[str]) -> ResultTable:
 
 def _replace_evaluations(results: ResultTable, runs: pd.DataFrame, evaluations: pd.DataFrame) -> ResultTable:
     """Give each run the final values of these evaluations."""
-    last = evaluations.drop_duplicates("cell", keep="last").set_index("cell").drop(columns="round")
+    last = evaluations.drop_duplicates("cell", keep="last").set_index("cell")
+    last = last.drop(columns=["round", *results.names], errors="ignore")
     runs = runs.drop(columns=[*last], errors="ignore").join(last)
     return results._replace(cells=runs, evaluations=evaluations)
 
@@ -147,10 +149,18 @@ def promote_to_settings(results: ResultTable, names: Iterable[str]) -> ResultTab
         if name in (*results.names, "round", "cell") or name not in results.evaluations:
             continue
         by_run = results.evaluations.groupby("cell")[name]
-        if by_run.size().max() > 1 and by_run.nunique().max() == 1 and (by_run.count() == by_run.size()).all():
-            texts = by_run.first().map(lambda number: f"{number:.12g}").reindex(results.cells.index, fill_value="")
+        if by_run.nunique(dropna=False).max() == 1:
+            texts = by_run.first().dropna().map("{:.12g}".format).reindex(results.cells.index, fill_value="")
             results = results._replace(names=[*results.names, name], cells=results.cells.assign(**{name: texts}))
     return results
+
+
+def split_model_column(results: ResultTable, column: str) -> tuple[str, str]:
+    """Split `accuracy_mean_mlp` into `accuracy_mean` and `mlp`, if that is a model of the runs."""
+    score, _, model = column.partition("_mean_")
+    pattern = rf"(^|[+,]){re.escape(model.partition(' (view')[0])}($|[+,:])"
+    is_model = model and any(re.search(pattern, text) for text in {*results.cells.get("models", ())})
+    return (f"{score}_mean", model) if is_model else (column, "")
 
 
 def split_by_model(results: ResultTable, column: str) -> ResultTable:
@@ -161,16 +171,20 @@ def split_by_model(results: ResultTable, column: str) -> ResultTable:
     """
     column = f"{column}_mean" if f"{column}_mean" in results.evaluations else column
     prefix = f"{column}_"
-    models = [name.removeprefix(prefix) for name in results.evaluations if name.startswith(prefix)]
-    runs, evaluations = results.cells, results.evaluations
-    is_mixed = runs.reindex(columns=[prefix + model for model in models]).notna().any(axis=1)
-    is_mixed |= runs["models"].str.contains("+", regex=False) if "models" in runs else False
-    if not column.endswith("_mean") or (is_mixed.any() and not models):
+    pairs = [split_model_column(results, name) for name in results.evaluations]
+    models = [model for score, model in pairs if model and score == column]
+    runs = results.cells.assign(**{WHOLE_RUN: results.cells.index})
+    evaluations = results.evaluations
+    specs = runs.get("models", pd.Series("", runs.index))
+    if not column.endswith("_mean") or (specs.str.contains("+", regex=False).any() and not models):
         raise InputError(f"{column} is not recorded for each model; {results.metric}_mean is")
+    has_model = runs[[prefix + model for model in models]].notna()
+    # A run that diverged or failed has no scores, but it has the models of the finished runs like it.
+    has_model = has_model.where(runs["status"] == "done", has_model.groupby(specs).transform("any"), axis=0)
     aliases = [results.metric] if column == f"{results.metric}_mean" else []
-    single = runs.get("models", pd.Series("", runs.index)).map(lambda text: re.sub(r":\d+%?$", "", text))
-    parts = [(model, runs[runs[prefix + model].notna()], prefix + model) for model in models]
-    parts += [(model, members, column) for model, members in runs[~is_mixed].groupby(single, sort=False)]
+    single = specs.str.replace(r"^([^+]*):\d+%?$", r"\1", regex=True)
+    parts = [(model, runs[has_model[prefix + model]], prefix + model) for model in models]
+    parts += [(model, members, column) for model, members in runs[~has_model.any(axis=1)].groupby(single, sort=False)]
     cells, rows = [], []
     records: dict[str, RunRecord] = {}
     for model, members, source in parts:
@@ -181,7 +195,7 @@ def split_by_model(results: ResultTable, column: str) -> ResultTable:
         rows.append(
             measured.assign(cell=measured["cell"].map(names), **dict.fromkeys([column, *aliases], measured[source]))
         )
-    runs = pd.concat(cells).sort_values("place", kind="stable")
+    runs = pd.concat(cells).sort_values(WHOLE_RUN, key=runs.index.get_indexer, kind="stable")
     divided = _replace_evaluations(results, runs, pd.concat(rows).sort_values("round", kind="stable"))
     levels = {MODEL: [*dict.fromkeys(model for model, *_ in parts)]}
     return divided._replace(

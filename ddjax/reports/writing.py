@@ -37,7 +37,7 @@ def write_report(
       InputError: a sweep cannot be read, `output` holds other files, or `x` or the targets do not apply to the sweeps.
     """
     with waiting_for("reading the runs"):
-        report = Report(read_results(folders), x, target_accuracies, where, options.pop("spread", "std"))
+        report = Report(read_results(folders), x, target_accuracies, where, options.pop("spread", ""))
     say(repr(report))
     if report.note:
         say(f"note: {report.note}")

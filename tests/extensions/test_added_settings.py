@@ -228,7 +228,7 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     assert all(map(refuses, {*table.columns} - sweep_fields().keys() - {"spectral_gap"}))
     forget()
     assert report.main(["report", "sweep"]) == 0
-    assert "pull=3" in next(Path("sweep").rglob("*.html")).read_text()
+    assert "pull = 3" in next(Path("sweep").rglob("*.html")).read_text()
 
 
 @pytest.mark.second_tier("integration")

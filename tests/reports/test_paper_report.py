@@ -86,6 +86,7 @@ def test_bands_stay_between_zero_and_one_and_fonts_are_embedded(tmp_path):
         figure = report.figure(width=width)
         assert figure.get_figwidth() == inches
     assert [axis.get_title() for axis in figure.axes] == ["α = 0.1", "α = 1"]
+    assert figure.caption.count("against the round") == 1
     heights = np.concatenate([band.get_paths()[0].vertices[:, 1] for axis in figure.axes for band in axis.collections])
     assert (heights.min(), heights.max()) == (0, 1)
     figure.savefig(tmp_path / "figure.pdf")

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
 from scipy import stats
 from testlib.commands import one_line
 from testlib.made_up_sweep import make_sweep
@@ -98,6 +99,7 @@ def test_a_point_without_some_of_its_seeds_is_marked_and_named():
     means, hollow = figure.axes[0].lines
     assert (means.get_xdata().tolist(), hollow.get_xdata().tolist()) == ([0.1, 0.2], [0.2])
     assert figure.axes[0].get_xticks().tolist() == [0.1, 0.2, 0.4]
+    assert figure.axes[0].get_xlim()[1] > 0.4
     assert "diverged or failed: D-SGD at learning rate = 0.2, 0.4 (5 runs)" in figure.caption
 
 
@@ -264,6 +266,46 @@ def test_the_calls_on_a_page_draw_its_figures(tmp_path):
             assert one.get_color() == other.get_color()
 
 
+def test_by_default_figures_show_intervals_and_tables_standard_deviations():
+    report = ddjax.report(tabulate(lambda run, done: 0.5 + 0.1 * run["seed"]))
+    assert report.table().iloc[0, 0] == "60.0 ± 10.0"
+    figure = report.figure()
+    heights = figure.axes[0].collections[0].get_paths()[0].vertices[:, 1]
+    np.testing.assert_allclose([heights.min(), heights.max()], stats.t.interval(0.95, 2, 0.6, 0.1 / np.sqrt(3)))
+    assert "95 % t-interval" in figure.caption
+
+
+@pytest.mark.parametrize("yscale", ["linear", "log"])
+def test_additions_are_visible_in_all_panels_and_join_the_legend(yscale):
+    figure = ddjax.plot(tabulate(lambda run, done: 0.3 + done / 100, devices=[4, 8]), col="devices", yscale=yscale)
+    left, right = figure.axes
+    assert 0.28 < left.get_ylim()[0] < left.get_ylim()[1] < 0.52
+    right.axhline(0.9, label="Target")
+    left.plot([10], [0.1], "o")
+    figure.legend()
+    assert left.get_ylim() == right.get_ylim()
+    assert left.get_ylim()[0] < 0.1 < 0.9 < left.get_ylim()[1]
+    assert (len(figure.legends), legend(figure)) == (1, ["D-SGD", "Target"])
+
+
+def test_the_users_axes_keep_their_content_and_get_the_palette():
+    table = tabulate(lambda run, done: 0.3 + done / 100, algorithm=["dsgd", "choco"])
+    figure = Figure()
+    left, right = figure.subplots(1, 2)
+    left.plot([0, 20], [0.9, 0.9], label="Published")
+    assert ddjax.plot(table, ax=left, palette={"choco": "red", "elsewhere": "blue"}) is figure
+    ddjax.report(table).figure("accuracy_vs_bytes", ax=right, palette=["blue", (0, 1, 0)])
+    assert [line.get_color() for line in (*left.lines[1:], *right.lines)] == [
+        "#D55E00",
+        "#ff0000",
+        "#0000ff",
+        "#00ff00",
+    ]
+    assert [text.get_text() for text in left.get_legend().texts] == ["Published", "D-SGD", "CHOCO-SGD"]
+    assert left.get_ylim()[1] > 0.9 > right.get_ylim()[1]
+    assert ["traffic" in line for line in figure.caption.splitlines()] == [False, True]
+
+
 def test_one_spread_and_one_unit_apply_to_a_whole_report():
     table = tabulate(lambda run, done: 0.5 + 0.1 * run["seed"])
     for spread, text in (
@@ -296,6 +338,10 @@ def test_one_spread_and_one_unit_apply_to_a_whole_report():
         ({"spread": "sem"}, "unknown spread"),
         ({"labels": {"dsg": "x"}}, "did you mean 'dsgd'"),
         ({"labels": {"dsgd": r"$\nonsense$"}}, "cannot draw the label"),
+        ({"palette": {"dsg": "red"}}, "did you mean 'dsgd'"),
+        ({"palette": {"dsgd": "rde"}}, "no colour"),
+        ({"palette": ["red"]}, "with 4 colours"),
+        ({"ax": "left"}, "one Matplotlib Axes for each panel"),
         ({"width": "wide"}, "width must be"),
     ],
 )

@@ -340,7 +340,7 @@ def test_a_table_in_latex(reported):
     assert lines[1] == rf"\begin{{tabular}}{{l{'r' * (len(cells[0]) - 2)}}}"
     assert cells[0][:5] == ["curve", "devices", "seeds", r"mean accuracy (\%)", r"worst device (\%)"]
     assert cells[5][:4] == ["D-SGD, ring", "8", "3", r"91.0 $\pm$ 2.0"]
-    assert cells[12][0] == r"distillation, edges:a\&b\textless{}i\textgreater{}.txt"
+    assert cells[12][0] == r"Distillation, edges:a\&b\textless{}i\textgreater{}.txt"
 
 
 def test_a_text_in_latex_stays_text():

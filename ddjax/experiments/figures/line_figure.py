@@ -90,6 +90,11 @@ class PaperFigure(Figure):
         with default_style(_RC):
             super().savefig(*arguments, **options)
 
+    def legend(self, *arguments: Any, **options: Any) -> Any:
+        """Draw the legend below the panels anew, with all that has a label; with arguments, call `Figure.legend`."""
+        with default_style(_RC):
+            return super().legend(*arguments, **options) if arguments or options else _replace_legend(self)
+
     def _repr_png_(self) -> bytes:
         return figure_bytes(self, dpi=150)
 
@@ -115,8 +120,23 @@ def draw_figure(
       key: title of the legend.
     """
     with default_style(_RC):
-        fig, drawn = _draw_panels(panels, parse_width(width), columns, shares_y)
-        _add_legend(fig, panels, drawn, key)
+        fig, _ = _draw_panels(panels, parse_width(width), columns, shares_y)
+        _replace_legend(fig, key)
+    return fig
+
+
+def draw_into(ax: Any, panels: Sequence[Panel], shares_y: bool = False) -> Any:
+    """Draw each panel into one of the user's axes; return their figure, with a further line in its `caption`."""
+    grid = [*np.ravel(ax)]
+    if len(grid) != len(panels) or not all(isinstance(axes, Axes) for axes in grid):
+        raise InputError(f"ax must have one Matplotlib Axes for each panel, and the figure has {len(panels)}")
+    fig = grid[0].figure.figure  # the axes may belong to a subfigure
+    inches = grid[0].bbox.width / fig.dpi + 0.6  # with the labels
+    drawn, _, caption = _fill_axes(grid, panels, inches, shares_y)
+    _label_lines(panels, drawn, inches)
+    if entries := _list_entries(grid):
+        grid[-1].legend(entries.values(), entries.keys(), fontsize="small")
+    fig.caption = f"{getattr(fig, 'caption', '')}\n{caption}".strip()
     return fig
 
 
@@ -127,37 +147,53 @@ def _draw_panels(
     rows = math.ceil(len(panels) / (columns or max(1, int(inches / 1.6))))
     columns = columns or math.ceil(len(panels) / rows)
     fig = PaperFigure(figsize=(inches, 1), layout="constrained")
-    height = min(2.6, 0.5 * inches / columns + 0.9)
-    letters = int(17 * (inches / columns - 0.4))
+    grid = [fig.add_subplot(rows, columns, number + 1) for number in range(len(panels))]
+    drawn, height, fig.caption = _fill_axes(grid, panels, inches / columns, shares_y)
+    _label_lines(panels, drawn, inches)
+    for number, axes in enumerate(grid[1:], 1):
+        if shares_y:
+            axes.sharey(grid[0])
+        if number % columns and panels[number].labels[1] == panels[number - 1].labels[1]:
+            axes.set_ylabel("")
+            axes.tick_params(labelleft=not shares_y)
+    grid[0].autoscale_view()
+    fig.set_size_inches(inches, rows * height)
+    return fig, drawn
+
+
+def _fill_axes(
+    grid: Sequence[Axes], panels: Sequence[Panel], inches: float, shares_y: bool
+) -> tuple[list[list[Line2D]], float, str]:
+    """Draw panels that are each so wide; return their lines, the height that suits them, and their caption."""
+    height = min(2.6, 0.5 * inches + 0.9)
+    letters = max(8, int(17 * (inches - 0.4)))
+    all_lines = [line for panel in panels for line in panel.lines]
     drawn, heights, cuts = [], [], []
-    for number, panel in enumerate(panels):
-        axes = fig.add_subplot(rows, columns, number + 1)
-        limits, is_cut = find_value_limits(panels if shares_y else [panel])
+    for axes, panel in zip(grid, panels, strict=True):
+        scaled = panel._replace(lines=all_lines) if shares_y else panel
+        limits, is_cut = find_value_limits(scaled)
         cuts.append(is_cut)
+        axis = axes.xaxis if panel.kind == "rows" else axes.yaxis
+        earlier = np.array(axis.get_data_interval())
         drawn.append([_draw_line(axes, line, panel, place) for place, line in enumerate(panel.lines)])
+        set_value_axis(axis, scaled, limits, earlier)
         x_label, y_label = (
             type(label)(f"{label} (%)") if name in panel.percent and "%" not in label else label
             for name, label in zip("xy", panel.labels, strict=True)
         )
-        axes.set_title(format_text(panel.title, letters))
+        axes.set_title(format_text(panel.title, letters) or axes.get_title())
         axes.grid(alpha=0.3)
         if panel.kind == "rows":
-            set_value_axis(axes.xaxis, panel, limits)
             axes.set_xlabel(format_text(y_label, int(0.7 * letters)))
             heights.append(_label_rows(axes, panel, int(0.42 * letters)))
             continue
-        set_value_axis(axes.yaxis, panel, limits)
-        heights.append(height + set_x_axis(axes, panel, inches / columns))
+        heights.append(height + set_x_axis(axes, panel, inches))
         _draw_guides(axes, panel)
         axes.set_xlabel(format_text(x_label, letters))
-        if not number % columns or panel.labels[1] != panels[number - 1].labels[1]:
-            axes.set_ylabel(format_text(y_label, int(12.5 * height)))
-        elif shares_y and limits:
-            axes.tick_params(labelleft=False)
-    fig.set_size_inches(inches, rows * max(heights))
+        axes.set_ylabel(format_text(y_label, int(12.5 * height)))
     sentences = [text for panel in panels for text in re.split(r"(?<=\.) (?=[A-Z])", panel.caption)]
-    fig.caption = " ".join(filter(None, dict.fromkeys([*sentences, _CUT if any(cuts) else ""])))
-    return fig, drawn
+    caption = " ".join(filter(None, dict.fromkeys([*sentences, _CUT if any(cuts) else ""])))
+    return drawn, max(heights), caption
 
 
 def _draw_line(axes: Axes, line: Line, panel: Panel, place: int) -> Line2D:
@@ -212,7 +248,7 @@ def _draw_level(axes: Axes, line: Line, panel: Panel) -> Line2D:
 def _draw_spread(axes: Axes, line: Line, panel: Panel, points: np.ndarray) -> list[Artist]:
     if not np.isfinite(line.ends).any():
         return []
-    color = COLORS[line.look.color]
+    color = line.look.as_options()["color"]
     low, high = line.ends.clip(*find_possible_range(panel))
     if panel.kind == "bands":
         return [axes.fill_between(line.x, low, high, color=color, alpha=0.15, linewidth=0)]
@@ -262,29 +298,40 @@ def _label_rows(axes: Axes, panel: Panel, letters: int) -> float:
     return 0.7 + len(labels) * (0.16 + 0.11 * lines)
 
 
-def _add_legend(fig: Figure, panels: Sequence[Panel], drawn: Sequence[Sequence[Line2D]], key: str = "") -> None:
-    """Add a legend below the panels, in as many columns as fit, and make the figure higher by its height."""
-    inches, height = fig.get_size_inches()
-    handles: dict[str, Line2D] = {}
-    remarks: dict[str, list[str]] = {}
+def _label_lines(panels: Sequence[Panel], drawn: Sequence[Sequence[Line2D]], inches: float) -> None:
+    """Give the drawn lines their entries for a legend that is so wide."""
+    lines = [line for panel in panels for line in panel.lines]
     for panel, artists in zip(panels, drawn, strict=True):
         for line, artist in zip(panel.lines, artists, strict=True):
             if line.label and panel.kind != "rows":
-                if line.label not in handles or not line.is_level:
-                    handles[line.label] = artist
-                remarks.setdefault(line.label, []).append(line.remark)
-    if not handles:
-        return
-    entries = [format_text(_join_remarks(label, remarks[label]), int(14 * inches)) for label in handles]
+                remarks = [namesake.remark for namesake in lines if namesake.label == line.label]
+                text = format_text(_join_remarks(line.label, remarks), int(14 * inches))
+                artist.set_label(re.sub("^_", " _", text))  # Matplotlib hides a label that begins with `_`
+
+
+def _list_entries(grid: Sequence[Axes]) -> dict[str, Artist]:
+    return {str(artist.get_label()): artist for axes in grid for artist in axes.get_legend_handles_labels()[0]}
+
+
+def _replace_legend(fig: Figure, key: str = "") -> Any:
+    """Put one legend below the panels, in as many columns as fit, and make the figure higher by its height."""
+    inches, height = fig.get_size_inches()
+    if fig.legends:
+        former = fig.legends.pop(0)
+        key = former.get_title().get_text()
+        height -= former.get_window_extent().height / fig.dpi
+    entries = _list_entries(fig.axes)
     look: dict[str, Any] = {"loc": "outside lower center", "frameon": False, "columnspacing": 1, "handlelength": 3.4}
     for columns in sorted({math.ceil(len(entries) / rows) for rows in range(1, len(entries) + 1)}, reverse=True):
         if columns > 1 and columns * (min(map(len, entries)) * 3 + 30) > 72 * inches:  # saves the time of a trial
             continue
-        legend = fig.legend([*handles.values()], entries, ncols=columns, title=key or None, **look)
+        legend = Figure.legend(fig, [*entries.values()], [*entries], ncols=columns, title=key or None, **look)
         box = legend.get_window_extent()
         if columns == 1 or box.width <= inches * fig.dpi:
-            return fig.set_size_inches(inches, height + box.height / fig.dpi)
+            fig.set_size_inches(inches, height + box.height / fig.dpi)
+            return legend
         legend.remove()
+    return None
 
 
 def _join_remarks(label: str, remarks: Sequence[str]) -> str:
@@ -308,7 +355,7 @@ def draw_panel(panel: Panel, width: str | float = "column") -> Drawing:
             Figure.savefig(fig, buffer, format="svg", dpi=72, metadata=metadata)
         points = [*_list_tooltips(panel, drawn[0], fig.bbox.height)]
         fig.set_size_inches(*size)
-        _add_legend(fig, [panel], drawn)
+        _replace_legend(fig)
         files = {"pdf": figure_bytes(fig, format="pdf", metadata={"CreationDate": None})}
         fig.set_layout_engine("none")  # keep the layout, which takes as long to compute as the drawing
         files["png"] = figure_bytes(fig, dpi=300)

@@ -19,10 +19,12 @@ class Look(NamedTuple):
     color: int = 0
     dashes: int = 0
     marker: int = 0
+    own_color: str = ""  # the user's, which replaces `color`
 
     def as_options(self) -> dict[str, Any]:
         """Return the keywords of Matplotlib's `plot`."""
-        return {"color": COLORS[self.color], "linestyle": STYLES[self.dashes], "marker": MARKERS[self.marker]}
+        color = self.own_color or COLORS[self.color]
+        return {"color": color, "linestyle": STYLES[self.dashes], "marker": MARKERS[self.marker]}
 
 
 def assign_looks(
@@ -80,7 +82,7 @@ def separate_dashes(looks: Sequence[Look], unmarked: Collection[int]) -> list[Lo
     looks = [*looks]
     used = {look[:2] for place, look in enumerate(looks) if place not in unmarked}
     for place in sorted(unmarked):
-        color, first, _ = looks[place]
+        color, first = looks[place][:2]
         options = [(first + step) % len(STYLES) for step in range(len(STYLES))]
         looks[place] = looks[place]._replace(dashes=next((n for n in options if (color, n) not in used), first))
         used.add(looks[place][:2])

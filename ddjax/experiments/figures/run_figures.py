@@ -2,6 +2,7 @@
 
 import collections
 import csv
+import functools
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -109,10 +110,17 @@ def _common_metric(groups: Groups, source: str) -> str:
 
 def _mean_over_seeds(seeds: list[Curve]) -> Curve:
     """Average the curves of several seeds over the evaluations that all of them have."""
-    rows = min(len(seed["round"]) for seed in seeds)
-    if any((seed["round"][:rows] != seeds[0]["round"][:rows]).any() for seed in seeds):
-        raise InputError("runs that differ only in their seed were evaluated at different rounds")
-    return {name: np.mean([seed[name][:rows] for seed in seeds], axis=0) for name in seeds[0]}
+    rounds = functools.reduce(np.intersect1d, [seed["round"] for seed in seeds])
+    names = [name for name in seeds[0] if all(name in seed for seed in seeds)]
+    return {name: np.mean([seed[name][np.isin(seed["round"], rounds)] for seed in seeds], axis=0) for name in names}
+
+
+def _describe_seeds(seeds: list[Curve]) -> str:
+    """Return the end of a curve's label, which counts its seeds and says if one of them has stopped early."""
+    ends = [seed["round"][-1] for seed in seeds]
+    if min(ends) < max(ends):
+        return f" ({len(seeds)} seeds; the shortest ends in round {min(ends):,.0f} of {max(ends):,.0f})"
+    return f" ({len(seeds)} seeds)" if len(seeds) > 1 else ""
 
 
 def _label_curves(settings: list[dict[str, str]]) -> list[str]:
@@ -240,7 +248,7 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
         [(flags["algorithm"], text.partition(", ")[2]) for flags, text in zip(settings, labels, strict=True)]
     )
     means = [_mean_over_seeds(seeds) for _, seeds in groups.values()]
-    counts = [f" ({len(seeds)} seeds)" if len(seeds) > 1 else "" for _, seeds in groups.values()]
+    counts = [_describe_seeds(seeds) for _, seeds in groups.values()]
     titles = [legend_title(label) + count for label, count in zip(labels, counts, strict=True)]
     costs = {"round": "round", "megabytes": TRAFFIC}
     own_scores: dict[str, bool] = {}

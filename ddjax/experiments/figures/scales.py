@@ -29,14 +29,12 @@ def find_possible_range(panel: Panel) -> tuple[float, float]:
     return -math.inf if is_signed else 0, panel.ceiling
 
 
-def find_value_limits(panels: Sequence[Panel]) -> tuple[tuple[float, float] | None, bool]:
+def find_value_limits(panel: Panel) -> tuple[tuple[float, float] | None, bool]:
     """Limit a y axis so that wide intervals, as with two seeds, do not stretch it far beyond the data.
 
     Returns:
-      The limits of the axis that the panels share, or `None` to leave them to Matplotlib; and whether they cut an
-      interval.
+      The limits without margins, or `None` to leave them to Matplotlib; and whether they cut an interval.
     """
-    panel = panels[0]._replace(lines=[line for member in panels for line in member.lines])
     if panel.is_empty or panel.kind in ("traces", "scatter"):
         return None, False
     least = np.concatenate([line.mean if line.least is None else line.least for line in panel.lines])
@@ -56,22 +54,25 @@ def find_value_limits(panels: Sequence[Panel]) -> tuple[tuple[float, float] | No
     if slack == 0 or reached.min() == reached.max():
         return None, False
     is_cut = reached.min() < floor or reached.max() > ceiling
-    low = float(transform(max(floor, reached.min())))
-    high = float(transform(min(ceiling, reached.max())))
-    margin = 0.05 * (high - low)
-    return (float(inverse(low - margin)), float(inverse(high + margin))), bool(is_cut)
+    return (max(floor, reached.min()), min(ceiling, reached.max())), bool(is_cut)
 
 
-def set_value_axis(axis: Axis, panel: Panel, limits: tuple[float, float] | None) -> None:
-    """Set up the axis that shows the values of y, which is the horizontal one in a panel of `rows`."""
-    axes, name = axis.axes, "x" if axis is axis.axes.xaxis else "y"
+def set_value_axis(axis: Axis, panel: Panel, limits: tuple[float, float] | None, earlier: np.ndarray) -> None:
+    """Set up the axis that shows the values of y, which is the horizontal one in a panel of `rows`.
+
+    The `limits` replace the extent of the panel's data instead of fixing the view. The axis therefore also shows what
+    the user adds later, and the interval of the data that it had `earlier`.
+    """
+    axes: Any = axis.axes
     is_logarithmic = "y" in panel.logarithmic and not panel.is_empty
     if is_logarithmic:
-        axes.set(**{f"{name}scale": "log"})
-    low, high = limits or getattr(axes, f"get_{name}lim")()
+        axes.set(**{"xscale" if axis is axes.xaxis else "yscale": "log"})
+    low, high = limits or axis.get_data_interval()
     if is_logarithmic and high < 1.5 * low:  # for example, for values that differ by rounding
-        low, high = low / 1.5, high * 1.5
-    axes.set(**{f"{name}lim": (low, high)})
+        low /= 1.5
+        high *= 1.5
+    axis.set_data_interval(min(low, earlier[0]), max(high, earlier[1]), ignore=True)
+    axes.autoscale_view()
     _set_number_ticks(axis, is_logarithmic, "y" in panel.percent)
     if panel.is_empty:
         axis.set_ticks([])
@@ -88,6 +89,7 @@ def set_x_axis(axes: Axes, panel: Panel, inches: float) -> float:
     if panel.categories:
         axes.set_xlim(-0.5, len(panel.ticks) - 0.5)
         return _set_categories(axes, panel.ticks, panel.categories, inches)
+    axes.update_datalim([(tick, 0) for tick in panel.ticks], updatey=False)  # also those at which all runs diverged
     axes.margins(x=0.08)
     axes.set_xticks(panel.ticks, [f"{tick:,.0f}" if abs(tick) >= 1000 else f"{tick:.3g}" for tick in panel.ticks])
     _thin_labels(axes.xaxis)

@@ -1,5 +1,6 @@
 """Summary statistics and formatting of the devices' scores; Byzantine devices are excluded."""
 
+import re
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
@@ -17,6 +18,16 @@ ADDITIONAL_METRICS = {
     "roc_auc": ("accuracy", "ROC AUC"),
     "r2": ("mse", "R²"),
 }
+_STATISTIC = r"(_private|_personal|_new|_extra)?(_mean|_min|_max|_p10|_p90|_average_model)?"
+_ACCURACIES = rf"(balanced_|ensemble_)?accuracy{_STATISTIC}"
+# Patterns of the columns that ddjax measures → 1 if higher values are better, −1 if lower ones are, or else 0.
+_DIRECTIONS = {
+    rf"{_ACCURACIES}|({'|'.join(ADDITIONAL_METRICS)}){_STATISTIC}": 1,
+    rf"(ensemble_)?(mse|test_loss|perplexity|staleness){_STATISTIC}|({'|'.join(TASKS)})_std": -1,
+    r"(distillation_)?loss|disagreement|attack_success_rate|audit_(advantage|auc|epsilon)(_low|_high)?": -1,
+    r"bytes_(sent|received|link)_(total|per_device|max|server)|bytes_reference|megabytes|device_steps": -1,
+    "spectral_gap": 0,
+}
 
 
 def drop_nan(scores: np.ndarray) -> np.ndarray:
@@ -31,7 +42,12 @@ def format_score(metric: str, score: float) -> str:
 
 def is_percentage(column: str) -> bool:
     """Return whether the tables and figures of reports show a column of the results in percent."""
-    return "accuracy" in column or column == "attack_success_rate"
+    return bool(re.fullmatch(f"{_ACCURACIES}|accuracy_std|attack_success_rate", column))
+
+
+def find_direction(column: str) -> int | None:
+    """Return 1 if higher values of a column are better, −1 if lower ones are, or 0; `None` if it is not built in."""
+    return next((sign for pattern, sign in _DIRECTIONS.items() if re.fullmatch(pattern, column)), None)
 
 
 def summarize_evaluation(evaluation: Evaluation) -> str:

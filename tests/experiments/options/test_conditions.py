@@ -186,7 +186,7 @@ def test_a_run_stands_under_the_value_that_it_ran_with(name, values, heading, wo
 
 def test_a_compressor_that_a_mixer_chose_is_named():
     report = ddjax.report(grid("compressor", ["sign", "uint8"], "choco"))
-    assert cells(report, columns="compressor")["CHOCO-SGD", "compressor = top_k:0.01"] == 30
+    assert cells(report, columns="compressor")["CHOCO-SGD", "Top-1%"] == 30
 
 
 def test_the_frontier_marks_an_algorithm_without_privacy(monkeypatch):
@@ -260,5 +260,5 @@ def test_runs_on_two_versions_of_a_file_are_no_duplicates(tmp_path):
         report = ddjax.report(*results, results[0])
     assert first > 50 > second
     assert cells(report) == {("FedAvg", "data.npz version 1"): first, ("FedAvg", "data.npz version 2"): second}
-    with pytest.warns(UserWarning, match="several results are given that differ"):
+    with pytest.raises(ddjax.InputError, match="same settings but differ in accuracy"):
         ddjax.report(pd.concat(results))  # which loses the digests
