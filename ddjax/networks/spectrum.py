@@ -100,7 +100,7 @@ def _step_limit(matrix: scipy.sparse.csr_array) -> float:
     eigenvalues: np.ndarray | None = _circulant_eigenvalues(matrix)
     if eigenvalues is None and matrix.shape[0] <= _DENSE:
         eigenvalues = _dense_eigenvalues(matrix.toarray())
-    elif eigenvalues is None and is_symmetric(matrix):
+    elif eigenvalues is None and _is_symmetric(matrix):
         eigenvalues = _extreme_eigenvalue(matrix, symmetric=True, end="SA")
     if eigenvalues is None:
         return float(2 * matrix.diagonal().min())
@@ -141,8 +141,7 @@ def _push_sum_limit(matrices: Matrices) -> float:
     return low
 
 
-def is_symmetric(matrix: scipy.sparse.csr_array) -> bool:
-    """Return whether a mixing matrix is symmetric, up to rounding."""
+def _is_symmetric(matrix: scipy.sparse.csr_array) -> bool:
     return (matrix != matrix.T).nnz == 0
 
 
@@ -173,7 +172,7 @@ def _second_modulus(matrices: Matrices) -> float | None:
 
 def _iterated_modulus(matrices: Matrices) -> float | None:
     devices = matrices[0].shape[0]
-    symmetric = len(matrices) == 1 and is_symmetric(matrices[0])
+    symmetric = len(matrices) == 1 and _is_symmetric(matrices[0])
 
     def apply(x: np.ndarray) -> np.ndarray:
         # Subtracting the mean changes one eigenvalue of a row- or column-stochastic matrix: the eigenvalue 1 becomes 0.

@@ -127,3 +127,8 @@ def test_a_sweep_warns_of_an_algorithm_that_misses_its_divergence_and_its_limit(
     entry = dataclasses.replace(ALGORITHMS["distillation"], name="copy", build=copy, uses=(*TRAINING, *MIXING))
     with pytest.warns(UserWarning, match="copy does not get .*'divergence'.*give polyak_limit=1"):
         ddjax.sweep(**RUN | {"rounds": 0}, algorithm=["distillation", entry], divergence="kl")
+
+
+def test_choco_gossip_without_compression_gets_the_consensus_step_size_of_its_graph():
+    experiment = build(**TINY | {"devices": 16}, topology="torus", mixing="choco", compressor="identity")
+    assert experiment.consensus_step_size == pytest.approx(0.75 * (1 - 3 / 5))  # the smallest eigenvalue is −3/5

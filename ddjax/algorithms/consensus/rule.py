@@ -3,13 +3,15 @@
 import dataclasses
 import inspect
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.errors import InputError
 from ddjax.mixing.checks import check_mixing
 from ddjax.networks import Network, Topology
-from ddjax.networks.spectrum import is_symmetric, spectral_gap
+from ddjax.networks.faults import all_symmetric
+from ddjax.networks.spectrum import spectral_gap
 from ddjax.registry import ConfiguredEntry
 from ddjax.types import Mixer, Problem
 
@@ -72,7 +74,7 @@ class ConsensusRule(ConfiguredEntry):
 
     def can_oscillate(self, topology: Topology) -> bool:
         """Return whether the rule may be unstable if it mixes over this graph."""
-        if not self.tracks_mean or all(map(is_symmetric, topology.matrices)):
+        if not self.tracks_mean or all_symmetric(topology.matrices):
             return False
         gap = spectral_gap(topology.matrices, drawn=topology.network.draws)
         return gap is None or gap < _SMALLEST_DIRECTED_GAP
@@ -86,12 +88,18 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     name = function.__name__
     settings = {item.name: item.name for item in parameters[2:]}
     uses = (f"{STEP_SIZE}_schedule",) if STEP_SIZE in settings else ()
-    rule = ConsensusRule(name, lambda: name, uses=uses, settings=settings, function=function, **attributes)
+    build = partial(_get_name, name, function, attributes.get("state"), attributes.get("draw"))
+    rule = ConsensusRule(name, build, uses=uses, settings=settings, function=function, **attributes)
     if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings)):
         raise InputError(f'{name}: state takes names, as in "z c", or a function (uniform) → dict')
     if not (rule.draw is None or _takes_arguments(rule.draw, 4, settings)):
         raise InputError(f"{name}: draw takes a function (key, round, size, count) → indices")
     return rule
+
+
+def _get_name(name: str, *code: Any) -> str:
+    """Serve as a rule's `build`, which must hold its `code`, because stored work recognizes an entry by `build`."""
+    return name
 
 
 def find_rule(consensus: str | ConsensusRule) -> ConsensusRule:

@@ -222,6 +222,10 @@ def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topolog
     if resolved.settings.consensus_step_size:
         return resolved.settings.consensus_step_size
     limit = largest_step_size(mixer, topology.network, topology.matrices) if mixer else 1.0
+    if mixer and "copies" in mixer.traits and resolved.settings._conventions.adapts_choco_step:
+        # CHOCO-Gossip moves the eigenvalues of `W` toward 1, but not at all if its step size is 1.
+        gamma = resolved.settings.choco_step_size or 1.0
+        limit = 2 * (1 - gamma) + gamma * topology.largest_consensus_step_size()
     return min(0.5, 0.75 * limit)
 
 
