@@ -104,6 +104,7 @@ nav:
       - Algorithms: algorithms.md
       - Distributed distillation: method.md
       - How it works: how_it_works.md
+      - Your own consensus rule: consensus.md
       - Data: data.md
       - Non-IID partitions: partitions.md
       - Models and local training: models.md
