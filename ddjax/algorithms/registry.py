@@ -121,7 +121,8 @@ class AlgorithmEntry(ConfiguredEntry):
         `--recommended` applies these values. Built-in entries have those of the paper's main experiment, without what
         depends on the task: the batch size, and the learning rate of plain SGD. As in `defaults`, a value may be a
         function of the settings. A dictionary with the keys `value` and `min_classes` applies only to data with at
-        least that many classes. A dictionary with the key `first_suitable` lists consensus rules, the best first.
+        least that many classes. A dictionary with the keys `first_suitable` and `with_augment` lists consensus rules,
+        the best first, for runs without and with augmentation.
       warnings: functions `(Experiment) → str`, each of which says why the run's settings handicap the algorithm, or
         returns an empty string.
       reference_flops: cost of the algorithm for the simulated time, as `(settings, forward, backward) → (before,

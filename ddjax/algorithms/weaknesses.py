@@ -46,7 +46,8 @@ def warn_of_rare_draws(run: Any) -> str:
         return ""
     remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
     if "consensus" in used and run.problem.known is None and not settings.message_delay:
-        if settings.mixing == "average" and not find_rule("fresh_tracking").can_oscillate(run.topology):
+        is_plain = settings.mixing == "average" and not settings.augment
+        if is_plain and not find_rule("fresh_tracking").can_oscillate(run.topology):
             remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
         else:
             remedy += ", or use --consensus=neighbors, which stores no targets"

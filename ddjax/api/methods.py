@@ -150,15 +150,15 @@ def _read_defaults(entry: ConfiguredEntry, function: Callable) -> dict[str, Any]
 
 def _declare_parameters(entry: AlgorithmEntry, function: Callable) -> AlgorithmEntry:
     """Return the entry of a method with the parameters and the defaults from the signature of its function."""
-    own = {}
+    parameters = {}
     shared = {}
     for name, default in _read_defaults(entry, function).items():
         if name not in _SHARED:
-            own[name] = default
+            parameters[name] = default
         elif default not in (None, builtin_fields(Settings)[name].default):
             _check_shared_default(entry.name, name, default)
             shared[name] = default
-    return dataclasses.replace(entry, defaults=shared, parameters=_describe_parameters(entry.name, own))
+    return dataclasses.replace(entry, defaults=shared, parameters=_describe_parameters(entry.name, parameters))
 
 
 def _describe_parameters(owner: str, defaults: dict[str, Any]) -> dict[str, Parameter]:

@@ -69,8 +69,8 @@ def weigh_targets(
 ) -> tuple[jax.Array, Options]:
     """Return the targets `[N, b, K]` and the options with which the examples `x` count with the `weights` `[N, b]`."""
     if not takes_target_weights(population):  # a device's own soft decisions teach it nothing
-        own = population.predict(devices, x)
-        return own + weights[..., None] * (targets - own), options
+        decisions = population.predict(devices, x)
+        return decisions + weights[..., None] * (targets - decisions), options
     pairs = zip(options, population.members(), strict=True)
     return targets, [keywords | {"target_weights": weights[members]} for keywords, (_, members) in pairs]
 

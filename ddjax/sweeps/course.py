@@ -250,8 +250,9 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
     zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):
         warnings = dict.fromkeys(itertools.chain(*zeros))
-    own = sorted(filter(is_own_distillation, {run.settings.algorithm for run in runs}))
-    for warning in (*warnings, *describe_missed_settings([run.values for run in runs], command_line.present, own)):
+    algorithms = sorted(filter(is_own_distillation, {run.settings.algorithm for run in runs}))
+    missed = describe_missed_settings([run.values for run in runs], command_line.present, algorithms)
+    for warning in (*warnings, *missed):
         reporter.warn(warning)
 
 

@@ -110,6 +110,7 @@ def test_a_callback_reads_tables_and_labels_and_its_column_is_stored():
     [
         ({"topology": "directed_ring"}, "gradient", False),
         ({"topology": "directed_exponential"}, "fresh_tracking", False),
+        ({"augment": "flip"}, "tracking", False),
         ({"reference_known": 0.5}, "tracking", False),
         ({"topology": "directed_ring", "consensus": "tracking"}, "tracking", True),
     ],

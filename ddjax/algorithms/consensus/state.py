@@ -53,9 +53,9 @@ class State(_Fields):
 
     def with_tables(self, tables: Mapping[str, jax.Array]) -> "State":
         """Return the state with these tables in place of its own."""
-        others = dict(tables)
-        fields = {field: others.pop(name, None) for name, field in _FIELD_OF_TABLE.items()}
-        return self._replace(**fields, other_tables=others)
+        other_tables = dict(tables)
+        fields = {field: other_tables.pop(name, None) for name, field in _FIELD_OF_TABLE.items()}
+        return self._replace(**fields, other_tables=other_tables)
 
     def mark_seen(self, rows: jax.Array | slice, count: int) -> Any:
         """Return the `s.seen` of a rule for the `count` examples in `rows`."""
@@ -64,9 +64,9 @@ class State(_Fields):
         return ~self.rows_unseen[..., rows, None]
 
     def _replace(self, **changes: Any) -> "State":
-        others = {name: changes.pop(name, getattr(self, name)) for name in State.__annotations__}
+        attributes = {name: changes.pop(name, getattr(self, name)) for name in State.__annotations__}
         state = super()._replace(**changes)
-        vars(state).update(others)
+        vars(state).update(attributes)
         return state
 
     def tree_flatten_with_keys(self) -> tuple[list[tuple[Any, Any]], tuple[str, ...]]:

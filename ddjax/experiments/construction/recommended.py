@@ -31,7 +31,8 @@ def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, 
         if name in fixed:
             continue
         if isinstance(value, dict) and "first_suitable" in value:
-            if rule := _choose_rule(settings, value["first_suitable"]):
+            candidates = value["with_augment" if settings.augment else "first_suitable"]
+            if rule := _choose_rule(settings, candidates):
                 chosen[name] = rule
         elif not (isinstance(value, dict) and "min_classes" in value):
             chosen[name] = value

@@ -87,27 +87,27 @@ def describe_applied_weights(runs: Iterable[Settings]) -> list[str]:
 
 
 def describe_missed_settings(
-    runs: Sequence[Mapping[str, Any]], given: Collection[str], own: Collection[str]
+    runs: Sequence[Mapping[str, Any]], present: Collection[str], algorithms: Collection[str]
 ) -> list[str]:
-    """Return a warning for each of the `own` algorithms that distills with another loss than the rest of a sweep.
+    """Return a warning for each of the `algorithms` that distills with another loss than the rest of a sweep.
 
     Args:
       runs: the values of each run's settings, with `None` for those that it does not use.
-      given: names of the settings that the user gave for the whole sweep.
-      own: specifications of the user's algorithms that distill.
+      present: names of the settings that the user gave for the whole sweep.
+      algorithms: specifications of the user's algorithms that distill.
     """
     warnings = []
-    for algorithm in own:
+    for algorithm in algorithms:
         unlisted = []
         flags = []
         for name in ("distillation_weight", "divergence", "polyak_limit"):
             default = getattr(Settings, name)
-            mine = {run[name] for run in runs if run["algorithm"] == algorithm}
-            others = {run[name] for run in runs if run["algorithm"] not in own} - {None, default}
-            if mine == {None} and (others or name in given):
+            own_values = {run[name] for run in runs if run["algorithm"] == algorithm}
+            other_values = {run[name] for run in runs if run["algorithm"] not in algorithms} - {None, default}
+            if own_values == {None} and (other_values or name in present):
                 unlisted.append(repr(name))
-            if mine <= {None, default} and others and name not in given:
-                flags.append(f"--{name}={min(others)}")
+            if own_values <= {None, default} and other_values and name not in present:
+                flags.append(f"--{name}={min(other_values)}")
         remedies = [f"add {' and '.join(unlisted)} to `uses` in its entry"] if unlisted else []
         if flags:
             remedies.append(f"give {' and '.join(flags)}")
