@@ -44,5 +44,5 @@ def _list_colors(palette: Any, count: int) -> Any:
         is_qualitative = colormap.N < 256
         palette = colormap(np.arange(colormap.N) if is_qualitative else np.linspace(0, 1, count + 2)[1:-1])
     if not isinstance(palette, list | tuple | np.ndarray) or len(palette) < count:
-        raise InputError(f"palette must be a dictionary, or a list or the name of a colormap with {count} colours")
+        raise InputError(f"palette must be a dictionary, a colormap's name, or a list with {count} colours")
     return palette

@@ -72,8 +72,8 @@ class ConsensusOperations:
         if not arrays or any(getattr(array, "shape", ())[:2] != rows for array in arrays):
             got = ", ".join(map(_describe, arrays)) or "nothing"
             raise _make_error(self._rule, f"net.mix takes arrays whose shapes begin with {[*rows]}, got {got}")
-        if when is not None:
-            when = _broadcast(self._rule, "the condition `when`", when, ()).astype(bool)
+        if np.shape(when):
+            raise _make_error(self._rule, f"`when` must be one Boolean for all devices, got {_describe(when)}")
         results = []
         for array in arrays:
             message = jnp.asarray(array, working_dtype()).reshape(*rows, -1)
@@ -110,8 +110,9 @@ class ConsensusOperations:
         if changes is None and not rows:
             return {}
         if not (isinstance(changes, Mapping) and changes.keys() <= rows.keys()):
-            names = ", ".join(rows) or "none"
-            raise _make_error(rule, f"a rule must return a dictionary of tables that `state` declares; it has {names}")
+            expected = ", ".join(f"{name}=…" for name in rows)
+            got = f"the keys {[*changes]}" if isinstance(changes, Mapping) else _describe(changes)
+            raise _make_error(rule, f"return dict({expected}) for the tables that `state` declares; got {got}")
         new_rows = {}
         for name, value in changes.items():
             array = _broadcast(rule, f"the new {name}", value, rows[name].shape)
@@ -238,6 +239,8 @@ def _broadcast(rule: ConsensusRule, content: str, value: Any, shape: tuple[int, 
 
 
 def _describe(value: Any) -> str:
+    if value is None:
+        return "None"
     return str([*value.shape]) if hasattr(value, "shape") else f"a {type(value).__name__}"
 
 

@@ -129,13 +129,13 @@ def draw_into(ax: Any, panels: Sequence[Panel], shares_y: bool = False) -> Any:
     """Draw each panel into one of the user's axes; return their figure, with a further line in its `caption`."""
     grid = [*np.ravel(ax)]
     if len(grid) != len(panels) or not all(isinstance(axes, Axes) for axes in grid):
-        raise InputError(f"ax must have one Matplotlib Axes for each panel, and the figure has {len(panels)}")
+        raise InputError(f"ax must have one Matplotlib Axes for each panel: {len(panels)} needed, {len(grid)} given")
     fig = grid[0].figure.figure  # the axes may belong to a subfigure
     inches = grid[0].bbox.width / fig.dpi + 0.6  # with the labels
     drawn, _, caption = _fill_axes(grid, panels, inches, shares_y)
     _label_lines(panels, drawn, inches)
     if entries := _list_entries(grid):
-        grid[-1].legend(entries.values(), entries.keys(), fontsize="small")
+        grid[-1].legend(entries.values(), entries.keys(), fontsize="small", handlelength=4.5)
     fig.caption = f"{getattr(fig, 'caption', '')}\n{caption}".strip()
     return fig
 
