@@ -122,6 +122,7 @@ nav:
       - Execution: execution.md
       - Extending ddjax: extending.md
   - Results: results.md
+  - Published experiments: published.md
   - Notebooks:
       - A first network: notebooks/first_network.ipynb
       - Your own data: notebooks/own_data.ipynb

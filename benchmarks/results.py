@@ -28,6 +28,7 @@ from common import (
 )
 from defaults import default_weight, without_tuning
 from distillation import defaults_on_cnns, different_architectures, without_reference
+from rivals import rivals
 from scaling import scaling_mixed
 from students import (
     own_architectures,
@@ -213,7 +214,7 @@ def flax_tutorial() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(different_architectures, logits_against_dsgd, one_bit_logits, convergence),
+        *(rivals, different_architectures, logits_against_dsgd, one_bit_logits, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies, text_models),
