@@ -26,6 +26,7 @@ from common import (
     run_sweep,
     write_table,
 )
+from consensus import consensus_rules, tracking_on_cnns
 from defaults import default_weight, without_tuning
 from distillation import defaults_on_cnns, different_architectures, without_reference
 from rivals import rivals
@@ -217,7 +218,7 @@ RESULTS = {
         *(rivals, different_architectures, logits_against_dsgd, one_bit_logits, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
-        *(asynchronous_server, convergence_studies, text_models),
+        *(asynchronous_server, convergence_studies, text_models, consensus_rules, tracking_on_cnns),
         *(byzantine_devices, differential_privacy, simulated_time, readme, tutorial, flax_tutorial),
     )
 }

@@ -57,9 +57,19 @@ def draw_traffic() -> Any:
 
 
 def draw_reference_size() -> Any:
-    """Show how large the reference set must be."""
-    results = sweep("reference", reference_size=[64, 256, 1024, 4096], reference_batch_size=[8, 64])
-    return ddjax.plot(results, x="reference_size", labels={"reference_batch_size": "$b$"})
+    """Show how large the reference set should be, for two consensus rules, in a short and in a long run."""
+    lengths = [ROUNDS.value, 20 * ROUNDS.value]
+    rules = ["gradient", "fresh_tracking"]
+    results = sweep(
+        "reference",
+        reference_size=[64, 512, 4096],
+        consensus=rules,
+        rounds=lengths,
+        eval_every=lengths[1],
+        local_steps=1,
+    )
+    labels = {"gradient": "the paper's rule", "fresh_tracking": "fresh tracking"}
+    return ddjax.plot(results, x="reference_size", hue="consensus", col="rounds", labels=labels)
 
 
 def draw_architectures() -> Any:
