@@ -26,7 +26,7 @@ class ConsensusOperations:
     """
 
     def __init__(self, rule: ConsensusRule, shape: tuple[int, ...], key: jax.Array):
-        self.known: Any = np.ones((1, 1, 1), bool)
+        self.known = jnp.ones((1, 1, 1), bool)
         self._rule = rule
         self._shape = shape
         self._key = key
@@ -52,7 +52,8 @@ class ConsensusOperations:
         """
         self._record("train")
         self._targets = _broadcast(self._rule, "the targets", targets, self._shape).astype(working_dtype())
-        if mask is None or (isinstance(mask, np.ndarray) and mask.shape == (self._shape[1], 1) and (mask == 1).all()):
+        is_constant = isinstance(mask, np.ndarray) and mask.shape == (self._shape[1], 1)
+        if mask is None or (is_constant and (mask == 1).all()):  # such as `s.seen` with a uniform start
             return self._train(self._targets, None)
         weights = _broadcast(self._rule, "the mask", mask, (*self._shape[:2], 1))
         return self._train(self._targets, weights[..., 0].astype(working_dtype()))

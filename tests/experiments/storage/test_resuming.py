@@ -93,7 +93,8 @@ def test_a_stored_run_continues_without_its_fault_and_says_so(tmp_path, monkeypa
     config = json.loads((shutil.copytree(run, tmp_path / "latest") / "config.json").read_text())
     (tmp_path / "latest/config.json").write_text(json.dumps(config | {"revision": REVISION}))
     assert [call("--resume", f"--output_dir={path}", "--rounds=40") for path in (run, "latest")] == [0, 0]
-    assert fault in one_line(capsys)
+    (warning,) = [line for line in capsys.readouterr().err.splitlines() if "weak setting" not in line]
+    assert fault in warning
     assert rows(run) == rows(tmp_path / "latest")
     resumed, twin = (pd.read_csv(path) for path in (run / "metrics.csv", unpacked(commit) / f"undisturbed/{name}.csv"))
     assert resumed["loss"][1:3].tolist() == pytest.approx(twin["loss"][1:3].tolist())
