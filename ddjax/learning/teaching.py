@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend import unstable
 from ddjax.learning.objective import DeviceObjective
 from ddjax.learning.population import Population
 from ddjax.learning.proxy import get_proxies, proxy_population
@@ -41,7 +42,7 @@ def predict_for_training(
     if len(jax.tree.leaves(without_statistics(params))) < len(jax.tree.leaves(params)):
         return map_devices(senders, decide, (x, key), devices)[1], options
     objectives = [_find_reusing_objective(population, group.learner) for group in population.groups]
-    if not all(objectives):
+    if not (all(objectives) and unstable.eval_jaxpr.find()):
         return senders.predict(devices, x), options
     parts = []
     for group, objective, stacked, keywords in zip(population.groups, objectives, devices, options, strict=True):

@@ -32,6 +32,7 @@ NEUTRAL = {
 }
 # Algorithm and setting → why the value above is not neutral there.
 EXCEPTIONS = {("dual_distillation", "mixing"): "its duals leak under every robust rule, which need not keep the mean"}
+EXCEPTIONS["distillation", "mixing"] = "its consensus step precedes a robust rule, but follows the average"
 EXCEPTIONS |= {(name, "compressor"): "it compresses by default" for name in ("ef21", "diana", "marina", "beer", "lead")}
 
 

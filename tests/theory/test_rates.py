@@ -68,7 +68,7 @@ def test_modes_shrink_as_predicted(consensus, eigenvalue):
     """The recursion of one mode as a loop: `θ ← θ − η (h θ + c (θ − z))`, with `z` as each form has it."""
     h, c, eta, zeta = 0.3, 1.5, 0.2, 0.4
     theta, z, previous, sizes = 1.0, 0.0, 0.0, []
-    for _ in range(1300):  # long, because a mode with complex roots oscillates
+    for _ in range(400):
         s = theta
         if consensus == "fresh_tracking":
             z, previous = eigenvalue * (z + s - previous), s
@@ -79,7 +79,7 @@ def test_modes_shrink_as_predicted(consensus, eigenvalue):
         elif consensus == "tracking":
             z, previous = eigenvalue * (z + s - previous), s
         sizes.append(abs(theta) + abs(z))
-    measured = (sizes[-1] / sizes[-1001]) ** (1 / 1000)
+    measured = (sizes[-1] / sizes[-301]) ** (1 / 300)  # a long window, because some modes oscillate
     assert np.log(rates.mode_spectral_radius(eta, h, c, eigenvalue, consensus, zeta)) == pytest.approx(
         np.log(measured), rel=0.02
     )

@@ -30,7 +30,7 @@ class ConsensusOperations:
         self._rule = rule
         self._shape = shape
         self._key = key
-        self._trace = unstable.get_opaque_trace_state()
+        self._trace = _identify_trace()
         self._calls: list[str] = []
         self._targets: Any = None
 
@@ -87,7 +87,7 @@ class ConsensusOperations:
         return jax.random.fold_in(self._key, self._calls.count("key"))
 
     def _record(self, operation: str) -> None:
-        if unstable.get_opaque_trace_state() != self._trace:
+        if _identify_trace() != self._trace:
             problem = f"net.{operation} does not work within a JAX transformation, such as lax.cond or vmap"
             raise _make_error(self._rule, f"{problem}; use the arguments `when` and `mask`, or a Python loop")
         self._calls.append(operation)
@@ -230,6 +230,12 @@ def init_tables(rule: ConsensusRule, parameters: Mapping[str, Any], uniform: jax
         # Each table needs a buffer of its own, because all are donated.
         tables[name] = jnp.array(array, jax.dtypes.canonicalize_dtype(array.dtype))
     return tables
+
+
+def _identify_trace() -> Any:
+    """Return what tells apart JAX's nested transformations; `None` if this version of JAX does not say."""
+    get_state = unstable.get_opaque_trace_state.find()
+    return get_state() if get_state else None
 
 
 def _broadcast(rule: ConsensusRule, content: str, value: Any, shape: tuple[int, ...]) -> jax.Array:
