@@ -5,6 +5,7 @@ import functools
 import itertools
 import math
 import time
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -224,14 +225,19 @@ class Run:
         run = self.state
         self._added = {}
         for name in names:
+            value = run.rows[-1][name]
+            if value is None:
+                continue
+            value = value.item() if getattr(value, "size", 0) == 1 else value
+            is_number = isinstance(value, int | float)
+            if run.name and (not is_number or name in setting_fields(run.experiment.settings)):
+                raise InputError(f"a callback's column {name!r} needs one number, and a name that no setting has")
+            if not is_number:
+                warnings.warn(f"a callback's column {name!r} is not stored, because it is not a number", stacklevel=2)
+                continue
             # A run that was interrupted between two evaluations resumes with a later state than that of its last row.
             stored = self._stored_row.get(name, "")
-            value = np.asarray(run.rows[-1][name] if stored == "" else float(stored))
-            if value.size != 1 or value.dtype.kind not in "biuf":
-                raise InputError(f"a callback's column {name!r} takes one number, got {value.dtype}{[*value.shape]}")
-            if name in setting_fields(run.experiment.settings):
-                raise InputError(f"a callback's column {name!r} has the name of a setting; rename it")
-            self._added[name] = int(value.item()) if value.dtype == bool else value.item()
+            self._added[name] = float(value if stored == "" else stored)
         self._stored_row = {}
         if self._added:
             run.rows[-1] |= self._added
