@@ -68,7 +68,7 @@ def draw_reference_size() -> Any:
         eval_every=lengths[1],
         local_steps=1,
     )
-    labels = {"gradient": "the paper's rule", "fresh_tracking": "fresh tracking"}
+    labels = {"reference_size": "reference examples $R$"}
     return ddjax.plot(results, x="reference_size", hue="consensus", col="rounds", labels=labels)
 
 
