@@ -45,12 +45,12 @@ def warn_of_rare_draws(run: Any) -> str:
     if outline and outline(run.problem).predicts_first:
         return ""
     remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
-    if "consensus" in used and run.problem.known is None and not settings.message_delay:
-        is_plain = settings.mixing == "average" and not settings.augment
-        if is_plain and not find_rule("fresh_tracking").can_oscillate(run.topology):
-            remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
-        else:
+    takes_any_rule = settings.mixing == "average" and run.problem.known is None and not settings.message_delay
+    if "consensus" in used and takes_any_rule:
+        if settings.augment or find_rule("fresh_tracking").can_oscillate(run.topology):
             remedy += ", or use --consensus=neighbors, which stores no targets"
+        else:
+            remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
     return (
         f"{settings.algorithm} draws each reference example fewer than {_MIN_DRAWS} times, so its distillation targets "
         f"lag far behind; {remedy}"

@@ -22,6 +22,7 @@ class FolderWriter(RowWriter):
 
     def __init__(self, folder: RunFolder):
         self._folder = folder
+        self._row: dict[str, Any] = {}  # before later callbacks add to it
 
     def on_start(self, run: RunState) -> None:
         """Write `config.json` and `partition.csv`."""
@@ -31,11 +32,12 @@ class FolderWriter(RowWriter):
 
     def on_evaluation(self, run: RunState) -> None:
         """Add rows to `metrics.csv` and `devices.csv`."""
-        self._folder.add(run.rows[-1], records.device_rows(run.experiment, run.evaluation))
+        self._row = dict(run.rows[-1])
+        self._folder.add(self._row, records.device_rows(run.experiment, run.evaluation))
 
     def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
         """Write the last row of `metrics.csv` again."""
-        self._folder.amend(run.rows[-1])
+        self._folder.amend({**self._row, **columns})
 
     def on_training_end(self, run: RunState) -> None:
         """Write the models, `summary.json` and `links.csv`, so that no later error loses them."""

@@ -105,6 +105,16 @@ def test_a_callback_reads_tables_and_labels_and_its_column_is_stored():
     assert run.summary["mine"] == pytest.approx(expected[-1])
 
 
+def test_a_column_of_texts_is_not_stored_beside_a_column_of_numbers():
+    class Annotate(ddjax.Callback):
+        def on_evaluation(self, run):
+            run.rows[-1] |= {"remark": "text", "mine": 1}
+
+    with pytest.warns(UserWarning, match="'remark' is not stored"):
+        ddjax.train(**RUN, callbacks=[Annotate()], output_dir="run")
+    assert {"remark", "mine"} & {*pd.read_csv("run/metrics.csv")} == {"mine"}
+
+
 @pytest.mark.parametrize(
     ("settings", "rule", "warns"),
     [

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
 
 
 def _register(
@@ -17,11 +18,12 @@ def _register(
     state: str | Callable,
     fixed_graph: bool = False,
     contracts: bool = False,
+    warnings: tuple[Callable[[Any], str], ...] = (),
     **defaults: Any,
 ) -> Callable:
     def decorate(function: Callable) -> Callable:
         options: Any = {"operations": operations.split(), "contracts": contracts, "title": title, "defaults": defaults}
-        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, **options))
+        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, warnings=warnings, **options))
         return function
 
     return decorate
@@ -145,11 +147,19 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
     return {"x": x, "v": v, "last": gradient, "h": s.h + dh, "g": s.g + dg, **gaps}
 
 
+def _warn_of_biased_lead(run: Any) -> str:
+    spec = run.resolved.settings.compressor
+    if not shrinks_messages(COMPRESSORS.parse(spec).build()):
+        return ""
+    return f"lead needs an unbiased compressor, and usually diverges with {spec}; use bits:4, or --algorithm=beer"
+
+
 @_register(
     "LEAD",
     "compress mix",
     "d h h_gap",
     fixed_graph=True,
+    warnings=(_warn_of_biased_lead,),
     compressor="bits:4",
     choco_step_size=1.0,
     memory_step_size=0.5,

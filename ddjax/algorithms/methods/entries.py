@@ -38,6 +38,7 @@ def make_method_entry(
     operations: Collection[str] | None = None,
     contracts: bool = False,
     dimension: int | None = None,
+    warnings: tuple[Callable[[Any], str], ...] = (),
     **attributes: Any,
 ) -> AlgorithmEntry:
     """Make the entry of a method, whose parameters get the settings of the same names.
@@ -72,7 +73,7 @@ def make_method_entry(
         weights=lambda mixer, settings: stochastic,
         traits={"method", "penalizes"},
         refuses=_REFUSED,
-        warnings=(_warn_of_silence, _warn_of_uncertain_downlink),
+        warnings=(_warn_of_silence, _warn_of_uncertain_downlink, *warnings),
         family="optimization methods",
         specialize=functools.partial(_trace_entry, method, dimension) if operations is None else None,
         **attributes,

@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 
 from ddjax.experiments import Settings, build
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.options.settings import replace_conventions
 from ddjax.experiments.overview import describe_experiment
@@ -60,3 +61,15 @@ def test_each_mixer_of_a_run_gets_and_prints_its_own_step():
     experiment = build(**RUN | settings, parameter_compressor="random_k:0.3")
     line = "  gossip     default choco_step_size 1, default choco_step_size 0.4 for parameters"  # 4δ/3 on a ring
     assert line in describe_experiment(experiment)
+
+
+@pytest.mark.parametrize(("compressor", "is_biased"), [("", False), ("unbiased_random_k:0.6", False), ("sign", True)])
+def test_lead_warns_of_a_biased_compressor(compressor, is_biased):
+    warnings = [*describe_weaknesses(build(**RUN | {"algorithm": "lead", "compressor": compressor}))]
+    assert any("lead needs an unbiased compressor" in text for text in warnings) == is_biased
+
+
+@pytest.mark.parametrize(("mixing", "is_advised"), [("average", True), ("choco", False), ("push_sum", False)])
+def test_the_warning_about_rare_draws_advises_no_rule_that_the_mixer_refuses(mixing, is_advised):
+    (warning,) = describe_weaknesses(build(**RUN | {"algorithm": "distillation", "mixing": mixing, "rounds": 5}))
+    assert ("--consensus" in warning) == is_advised
