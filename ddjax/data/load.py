@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from ddjax.backend.exclusive import run_exclusively
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.data.as_given import pack_dataset
 from ddjax.data.assembly import assemble_dataset
@@ -153,7 +154,8 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
         takers = [entry.usage for entry in DATASETS.entries() if name in entry.names]
         if takers and getattr(options, name) and name not in entry.names:
             raise InputError(f"--{name} is not used by {source}; it belongs to {', '.join(takers)}")
-    with report_memory_errors(source):
+    exclusion = contextlib.nullcontext() if entry is DATASETS.own.get(entry.name) else run_exclusively()
+    with report_memory_errors(source), exclusion:
         if entry.form:
             dataset = entry.build(options, _find_source(spec))
         else:

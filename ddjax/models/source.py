@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 from flax import nnx
 
+from ddjax.backend.exclusive import run_exclusively
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.flax.examination import Behavior, make_example
@@ -132,7 +133,7 @@ class Source:
         arguments = {name: value for name, value in values.items() if name in self.parameters}
         call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
         try:
-            with nnx.use_eager_sharding(False):  # annotations refer to the mesh of the model's author
+            with run_exclusively(), nnx.use_eager_sharding(False):  # annotations refer to the author's mesh
                 model = without_methods(self.source(**arguments))
         except InputError:
             raise
@@ -218,7 +219,8 @@ def make_module(
 
     `example` has the shapes and dtypes of a batch of one example.
     """
-    return _as_nnx(make(input_shape, outputs, activation, rngs), example, rngs)
+    with run_exclusively():
+        return _as_nnx(make(input_shape, outputs, activation, rngs), example, rngs)
 
 
 def _as_nnx(model: Any, example: Any, rngs: nnx.Rngs) -> nnx.Module:

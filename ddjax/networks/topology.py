@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import scipy.sparse
 
+from ddjax.backend.exclusive import run_exclusively
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError, unknown_name_error
@@ -169,11 +170,12 @@ def build_requested_topology(spec: str, request: Request) -> Topology:
         raise unknown_name_error("mixing product", request.product, PRODUCTS)
     choice = TOPOLOGIES.parse(spec)
     try:
-        if choice.entry.whole:
-            return choice.build(request)._replace(name=spec)
-        if spec == "complete" and TOPOLOGIES.is_builtin(spec) and request.devices > 1:
-            return _build_complete(request)._replace(name=spec)
-        return _topology_from_specs([spec], request)._replace(name=spec)
+        with run_exclusively():
+            if choice.entry.whole:
+                return choice.build(request)._replace(name=spec)
+            if spec == "complete" and TOPOLOGIES.is_builtin(spec) and request.devices > 1:
+                return _build_complete(request)._replace(name=spec)
+            return _topology_from_specs([spec], request)._replace(name=spec)
     except InputError as error:
         names_topology = str(error).startswith("topology")
         if names_topology:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from ddjax.backend.exclusive import run_exclusively
 from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.partitioning.partitions import apply_partition
@@ -76,9 +77,11 @@ def partition_examples(
         named = bool(dataset.owners)
         sizes = devices, new_devices
         if new_devices and named and options.whole_owners and len(np.unique(owner)) < count:
-            shares = _split_by_new_owners(choice, owner, sizes, examples_per_device, rng)
+            with run_exclusively():
+                shares = _split_by_new_owners(choice, owner, sizes, examples_per_device, rng)
         else:
-            shares = choice.build(owner, count, rng, examples_per_device, named)
+            with run_exclusively():
+                shares = choice.build(owner, count, rng, examples_per_device, named)
             if new_devices:
                 order = rng.permutation(count)
                 shares = [shares[n] for n in (*np.sort(order[:devices]), *order[devices:])]

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from ddjax.backend.exclusive import run_exclusively
 from ddjax.data.partitioning.index_files import read_index_file
 from ddjax.data.registry import PARTITIONS, PartitionEntry
 from ddjax.errors import InputError
@@ -349,4 +350,5 @@ def apply_partition(
         )
     if not 0 < alpha <= 1e6:
         raise InputError(f"dirichlet_alpha must be a positive number up to 1e6, got {alpha}")
-    return choice.build(labels, total, devices, rng, alpha)
+    with run_exclusively():
+        return choice.build(labels, total, devices, rng, alpha)

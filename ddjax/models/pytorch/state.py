@@ -2,12 +2,9 @@
 
 import contextlib
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 
-_LOCK = threading.RLock()
-_THREAD = threading.local()
+from ddjax.backend.exclusive import run_exclusively
 
 
 @contextlib.contextmanager
@@ -17,18 +14,9 @@ def torch_state() -> Iterator[None]:
     Gradients are enabled inside the block, and the state of PyTorch's random generator is restored afterwards. The
     context manager does not import PyTorch.
     """
-    with getattr(_THREAD, "lock", _LOCK), contextlib.ExitStack() as stack:
+    with run_exclusively(), contextlib.ExitStack() as stack:
         if torch := sys.modules.get("torch"):
             stack.enter_context(torch.inference_mode(False))
             stack.enter_context(torch.enable_grad())
             stack.enter_context(torch.random.fork_rng(devices=[]))
         yield
-
-
-def call_in_new_thread(function: Callable[[], None]) -> None:
-    """Call a function in a new thread and wait for it; meanwhile, the new thread has exclusive access to PyTorch."""
-    with (
-        torch_state(),
-        ThreadPoolExecutor(1, initializer=setattr, initargs=(_THREAD, "lock", threading.RLock())) as pool,
-    ):
-        pool.submit(function).result()

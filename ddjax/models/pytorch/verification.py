@@ -18,12 +18,13 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+from ddjax.backend.exclusive import call_in_new_thread
 from ddjax.backend.fallbacks import drop_unsupported_options
 from ddjax.errors import InputError
 from ddjax.models.convolution import conv_general_dilated
 from ddjax.models.pytorch.graph import Network
 from ddjax.models.pytorch.layers import Tools, with_channels_last
-from ddjax.models.pytorch.state import call_in_new_thread
+from ddjax.models.pytorch.state import torch_state
 from ddjax.models.pytorch.steps import Value
 from ddjax.models.pytorch.tracing import changes_first_argument, in_mode
 from ddjax.models.pytorch.translation import name_of
@@ -385,4 +386,5 @@ def verify_conversion(
             _verify_against_torch(network, module, name, shape, tokens)
 
     # Models are built while JAX traces a program, under a mesh. A new thread is outside of both.
-    call_in_new_thread(verify)
+    with torch_state():
+        call_in_new_thread(verify)
