@@ -4,6 +4,7 @@ import contextlib
 import gc
 import importlib
 import json
+import os
 import re
 import runpy
 import sys
@@ -48,7 +49,22 @@ def _run_command(name: str) -> int:
         return 130
     gc.freeze()
     gc.enable()
-    return module.main()
+    code = module.main()
+    if code > 128:
+        _abandon_compilations(code)
+    return code
+
+
+def _abandon_compilations(code: int) -> None:
+    """End the process of an interrupted command if programs are still compiling, for which Python would wait."""
+    from ddjax.backend.compiler_threads import await_compiler_threads
+
+    if await_compiler_threads(seconds=1):
+        return
+    for stream in sys.stdout, sys.stderr:
+        with contextlib.suppress(OSError, AttributeError):  # a stream may be broken or missing
+            stream.flush()
+    os._exit(code)
 
 
 def main() -> int:

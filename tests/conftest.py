@@ -8,17 +8,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from importlib.metadata import version
 from pathlib import Path
 from unittest import mock
-
-# Tests compile much and compute little, so less optimized programs are faster overall.
-os.environ["XLA_FLAGS"] = f"--xla_backend_optimization_level=1 {os.environ.get('XLA_FLAGS', '')}"
-if version("jaxlib").startswith("0.10."):  # later ones have no such choice
-    # These halve the time to compile.
-    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
-
-os.environ.setdefault("JAX_PLATFORMS", "cpu")  # else JAX complains about a GPU that it cannot use, or fills its memory
 
 # OpenBLAS waits actively for its threads, so small solves take up to ten times as long while all cores are busy.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -42,9 +33,8 @@ from ddjax.experiments.options import extensions, parameters
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
 host.release_freed_memory = lambda: None  # the next test needs the memory again
-execution._extend_collective_timeout()  # also in the processes that tests start
-jax.devices()  # start JAX with one device, whichever test comes first; a command would start one per core
-jax.config.update("jax_disable_most_optimizations", True)  # also for fixtures that are set up before `_optimizing`
+with execution._extend_collective_timeout():
+    jax.devices()  # start JAX with one device, whichever test comes first; a command would start one per core
 
 _SHARED = {"deadline": None, "suppress_health_check": list(hypothesis.HealthCheck), "database": None}
 hypothesis.settings.register_profile("ci", max_examples=60, derandomize=True, **_SHARED)
@@ -65,6 +55,8 @@ def pytest_configure(config):
     folder.chmod(0o700)  # ddjax loads no kernels from a folder to which others can write
     os.environ["JAX_COMPILATION_CACHE_DIR"] = str(folder)
     jax.config.update("jax_compilation_cache_dir", str(folder))
+    # This also holds for fixtures that are set up before `_optimizing`.
+    jax.config.update("jax_disable_most_optimizations", not config.option.accelerator)
 
 
 def pytest_collection_modifyitems(config, items):
@@ -102,11 +94,12 @@ def optimized():
 
 @pytest.fixture(autouse=True)
 def _optimizing(request, monkeypatch):
-    quick = "optimized" not in request.fixturenames
+    is_usually_quick = not request.config.option.accelerator
+    quick = is_usually_quick and "optimized" not in request.fixturenames
     monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", str(quick))
     jax.config.update("jax_disable_most_optimizations", quick)
     yield
-    jax.config.update("jax_disable_most_optimizations", True)
+    jax.config.update("jax_disable_most_optimizations", is_usually_quick)
 
 
 @pytest.fixture(autouse=True)

@@ -9,12 +9,29 @@ from typing import Any
 import jax
 
 _ASSUMED: ContextVar[int] = ContextVar("free_memory", default=0)
+_SMALL_GPU_BYTES = 12 * 10**9  # about what JAX may use of a T4
+
+
+def has_unknown_memory(accelerator: Any) -> bool:
+    """Return whether a GPU's allocator reports no limit, as `platform` does, and `cuda_async` without preallocation."""
+    if stats := accelerator.memory_stats():
+        return not stats.get("bytes_limit")
+    return accelerator.platform != "cpu"
+
+
+def accelerator_memory_limit(accelerator: Any) -> int:
+    """Return the bytes that JAX may use on an accelerator, or those of a small GPU if that is unknown; 0 for a CPU."""
+    if has_unknown_memory(accelerator):
+        return _SMALL_GPU_BYTES
+    return (accelerator.memory_stats() or {}).get("bytes_limit", 0)
 
 
 def free_accelerator_memory(accelerator: Any) -> int | None:
     """Return the bytes that JAX can still allocate on an accelerator; `None` for a CPU, which uses host memory."""
-    stats = accelerator.memory_stats() or {}
-    return stats["bytes_limit"] - stats["bytes_in_use"] if "bytes_limit" in stats else None
+    if has_unknown_memory(accelerator):
+        return _SMALL_GPU_BYTES
+    stats = accelerator.memory_stats()
+    return stats["bytes_limit"] - stats["bytes_in_use"] if stats else None
 
 
 def current_accelerator() -> Any:
@@ -41,7 +58,7 @@ def plannable_memory() -> int | None:
     """
     accelerator = current_accelerator()
     if jax.process_count() > 1:
-        return (accelerator.memory_stats() or {}).get("bytes_limit")
+        return accelerator_memory_limit(accelerator) or None
     return _ASSUMED.get() or free_accelerator_memory(accelerator)
 
 

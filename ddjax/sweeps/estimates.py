@@ -1,6 +1,7 @@
 """Estimates of the time and memory that the runs of a sweep need."""
 
 import functools
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -9,6 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_memory
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
@@ -46,7 +48,7 @@ class Estimate(NamedTuple):
       details: further lines for the console, which concern only this run.
       round_memory: bytes of the state and of the arrays that a round creates.
       parameters: number of parameters of the largest model.
-      free_memory: bytes that are free for runs.
+      free_memory: bytes that are free for runs; infinite if that is unknown.
       accelerator_memory: bytes of memory of the GPU or TPU; 0 on a CPU.
       takes_hyperparameters: whether the program serves other values of the hyperparameters.
       overhead: seconds that the run takes besides its arithmetic and its compilation.
@@ -70,7 +72,7 @@ class Estimate(NamedTuple):
     details: Sequence[str] = ()
     round_memory: int = 1
     parameters: int = 0
-    free_memory: int = 0
+    free_memory: float = 0
     accelerator_memory: int = 0
     takes_hyperparameters: bool = True
     overhead: float = 0.0
@@ -116,7 +118,8 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
     least, peak = memory.estimate_run_memory(simulation)
     program = open_program(simulation.traced)
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
-    capacity = (simulation.mesh.devices.flat[0].memory_stats() or {}).get("bytes_limit", 0)
+    accelerator = simulation.mesh.devices.flat[0]
+    capacity = accelerator_memory_limit(accelerator)
     per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
     flops = estimate_flops(experiment)
     population = experiment.population
@@ -133,7 +136,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         [*describe_default_rate(experiment), *describe_graph_notes(experiment)],
         round_memory=peak - least + state,
         parameters=max(population.parameter_counts()),
-        free_memory=memory.available_run_memory(),
+        free_memory=math.inf if has_unknown_memory(accelerator) else memory.available_run_memory(),
         accelerator_memory=capacity,
         takes_hyperparameters=not open_core(simulation).compiles_values,
         overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),

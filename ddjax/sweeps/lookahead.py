@@ -2,7 +2,7 @@
 
 import contextlib
 import threading
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -60,6 +60,8 @@ class Lookahead:
         expected = {batch.runs[0].program: batch for batch in batches if batch.data_bytes <= self._memory}
         devices = {*mesh.devices.flat}
         with self._lock:
+            if self.compiler and self.compiler.pauses:
+                return
             for program, entry in [*self._entries.items()]:
                 is_current = program in expected and entry.mesh == mesh
                 if not is_current and devices.intersection(entry.mesh.devices.flat):
@@ -98,6 +100,14 @@ class Lookahead:
         begun = [entry.simulation for entry in entries if not entry.simulation.cancel()]
         for simulation in begun:
             simulation.result()
+
+    @contextlib.contextmanager
+    def pause(self) -> Iterator[None]:
+        """Forget all programs, and let no thread of this object trace or compile during the `with` block."""
+        with self.compiler.pause() if self.compiler else contextlib.nullcontext():
+            self.clear()
+            self._tracer.submit(lambda: None).result()  # the thread may be busy with a program that was forgotten
+            yield
 
     def close(self) -> None:
         """Forget all programs, and cancel the compilations that have not begun."""

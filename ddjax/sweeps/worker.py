@@ -17,7 +17,7 @@ import jax
 
 from ddjax.backend import host, sharding
 from ddjax.backend.accelerators import assume_free_memory, free_accelerator_memory
-from ddjax.backend.compiler_threads import count_compiler_threads, use_compiler_threads
+from ddjax.backend.compiler_threads import count_compiler_threads, spans_gpus, use_compiler_threads
 from ddjax.backend.memo import Memo, share_results
 from ddjax.backend.memory_maps import SHORTAGE, count_spare_maps
 from ddjax.backend.retries import TransientError
@@ -214,7 +214,7 @@ def _borrow_accelerators(
         gc.collect()  # the traceback of a failed attempt holds its data
     mesh = sharding.make_device_mesh([accelerator.device for accelerator in borrowed])
     try:
-        with _working_on(mesh):
+        with _lookahead.pause() if spans_gpus(mesh) else contextlib.nullcontext(), _working_on(mesh):
             yield borrowed[0], mesh
     finally:
         _memo.trim()

@@ -1,22 +1,32 @@
 """Idle host cores compile the next programs of a sweep, within limits, and without changing a result."""
 
 import collections
+import concurrent.futures
 import functools
 import gc
 import os
+import random
+import re
 import signal
+import sys
 import threading
+import time
 from types import SimpleNamespace
 
 import jax
+import networkx as nx
 import numpy as np
 import pytest
+from flax import nnx
 from jax._src import compiler
 from testlib.commands import posix_only
 
 import ddjax
 from ddjax.backend import compiler_threads, host, sharding
+from ddjax.data import DATASETS, PARTITIONS, Dataset, DatasetEntry, PartitionEntry
 from ddjax.experiments import build
+from ddjax.models import MODELS, ModelEntry
+from ddjax.networks import TOPOLOGIES, TopologyEntry
 from ddjax.simulation.programs import Program
 from ddjax.sweeps import lookahead, worker
 from ddjax.sweeps.batches import RunBatch
@@ -135,6 +145,111 @@ def test_a_signal_does_not_wait_for_the_programs_of_later_runs(node, monkeypatch
     assert not hasattr(node, "has_timed_out")
     released.set()
     assert len(node.threads["advance"]) <= 2
+
+
+STUCK_COMPILER = """
+import os, signal, sys, threading
+from jax._src import compiler
+import ddjax_command
+from ddjax.backend import compiler_threads, host
+
+host.available_cores = compiler_threads.available_cores = lambda: 16
+compile_program = compiler.compile_or_get_cached
+
+def get_stuck(backend, module, *arguments, **options):
+    if "jit_advance" in str(module) and "tensor<7x" in str(module):
+        os.kill(os.getpid(), signal.SIGUSR1)
+        threading.Event().wait()
+    return compile_program(backend, module, *arguments, **options)
+
+compiler.compile_or_get_cached = get_stuck
+sys.exit(ddjax_command.main())
+"""
+
+
+@posix_only
+@pytest.mark.slow
+def test_an_interrupted_command_ends_although_a_compilation_never_does(launch, tmp_path):
+    flags = ["--algorithm=local", "--models=linear", "--dataset=synthetic_classification", "--host_devices=1"]
+    flags += ["--devices=7,24", "--rounds=100000000", "--eval_every=100000000", f"--output_dir={tmp_path}"]
+    process = launch([sys.executable, "-c", STUCK_COMPILER, "sweep", *flags])
+    _, errors = process.communicate()
+    assert process.returncode == 128 + signal.SIGUSR1
+    assert "interrupted (SIGUSR1); finished runs and checkpoints are kept" in errors
+
+
+@pytest.mark.slow
+def test_users_components_never_run_at_the_same_time(node):
+    def use_global_generator(kind):
+        seed = len(calls)
+        random.seed(seed)
+        time.sleep(0.05)
+        calls.append((kind, threading.current_thread().name, random.random() == random.Random(seed).random()))
+
+    def read(options):
+        use_global_generator("reader")
+        y = (X[:, 0] > 0).astype(np.int32)
+        return Dataset(X[20:], y[20:], X[:20], y[:20], outputs=2)
+
+    def divide(labels, total, devices, rng, alpha):
+        use_global_generator("partition")
+        return np.array_split(np.arange(total), devices)
+
+    def connect(devices, seed):
+        use_global_generator("topology")
+        return nx.path_graph(devices)
+
+    def construct(shape, outputs, activation, rngs):
+        use_global_generator("model")
+        return nnx.Linear(4, outputs, rngs=rngs)
+
+    calls = []
+    DATASETS.add(DatasetEntry("own", read))
+    PARTITIONS.add(PartitionEntry("own", divide))
+    TOPOLOGIES.add(TopologyEntry("own", connect))
+    MODELS.add(ModelEntry("own", construct))
+    sweep(dataset="own", partition="own", topology="own", models="own", seeds=3, runs_at_once=3)
+    assert all(is_undisturbed for *_, is_undisturbed in calls)
+    built_ahead = {kind for kind, thread, _ in calls if thread.startswith("tracer")}
+    assert built_ahead == {"reader", "partition", "topology", "model"}
+
+
+@pytest.mark.slow
+def test_nothing_is_compiled_beside_a_run_on_several_gpus(node, monkeypatch):
+    for module in (worker, compiler_threads):
+        monkeypatch.setattr(module, "spans_gpus", lambda mesh: True)
+    sweep()
+    ddjax.train(**SMALL, devices=5)
+    assert len(node.threads["advance"]) == 4
+    assert not [name for names in node.threads.values() for name in names if re.search("compiler|tracer", name)]
+
+
+def test_only_several_gpus_forbid_compiling_beside_their_run():
+    def make_mesh(platform, size):
+        return SimpleNamespace(size=size, devices=np.array([SimpleNamespace(platform=platform)] * size))
+
+    meshes = [make_mesh(*case) for case in [("gpu", 2), ("gpu", 1), ("tpu", 8), ("cpu", 2)]]
+    assert [*map(compiler_threads.spans_gpus, meshes)] == [True, False, False, False]
+
+
+def test_a_pause_waits_for_the_active_compilation_and_cancels_the_others():
+    def compile_slowly():
+        has_begun.set()
+        while not threads.pauses:
+            time.sleep(0.01)
+        time.sleep(0.1)
+
+    has_begun = threading.Event()
+    threads = compiler_threads.CompilerThreads(1)
+    active = threads.submit(compile_slowly, is_loop=False)
+    assert has_begun.wait(PATIENCE)
+    queued = threads.submit(lambda: None, is_loop=False)
+    with threads.pause():
+        assert active.done()
+        concurrent.futures.wait([queued], PATIENCE)
+    assert queued.cancelled()
+    assert threads.submit(lambda: None, is_loop=False).result(PATIENCE) is None
+    threads.close()
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ MANUAL = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 
 # Commands and blocks that no test of the manual can run: a pattern, and the reason.
 NOT_RUN = {
-    r"^pip install|^pytest$": "installs or tests ddjax itself, as .ci/run does",
+    r"^pip install|^pytest( --accelerator)?$": "installs or tests ddjax itself, as .ci/run does",
     r"^#SBATCH": "needs Slurm; test_cluster.py submits it",
     r"^dask |--scheduler=HOST": "needs a cluster; test_dask.py starts one",
     r"--flagfile=counts.flags": "is a batch job, which test_cluster.py runs",

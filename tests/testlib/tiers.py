@@ -19,10 +19,15 @@ def pytest_addoption(parser):
     parser.addoption("--full", action="store_true", help="run all tests of both tiers")
 
 
+def _checks_accelerator(config):
+    return config.getoption("accelerator", False)  # an option of the plugin `backends`
+
+
 def pytest_configure(config):
-    if config.option.part and config.option.full:
-        raise pytest.UsageError("give --part or --full, not both")
-    if (config.option.part or config.option.full) and config.option.markexpr == _DEFAULT_MARKERS:
+    choices = [config.option.part, config.option.full, _checks_accelerator(config)]
+    if sum(map(bool, choices)) > 1:
+        raise pytest.UsageError("give only one of --part, --full and --accelerator")
+    if any(choices) and config.option.markexpr == _DEFAULT_MARKERS:
         config.option.markexpr = ""
 
 
@@ -35,13 +40,17 @@ def _is_quick(config):
 def pytest_report_header(config):
     if _is_quick(config):
         return "only the files in tests/quick.txt; --part=first runs the first tier, and --full runs all tests"
-    if config.option.part or config.option.full:
+    if config.option.part or config.option.full or _checks_accelerator(config):
         return []
     return "only tests of the first tier; --full adds the slow tests and the second tier"
 
 
 def pytest_ignore_collect(collection_path, config):
-    return (_is_quick(config) and collection_path.match("test_*.py") and collection_path not in _QUICK) or None
+    if not collection_path.match("test_*.py"):
+        return None
+    if _checks_accelerator(config):  # other files may import libraries that take the GPU's memory
+        return "mark.accelerator" not in collection_path.read_text("utf-8") or None
+    return (_is_quick(config) and collection_path not in _QUICK) or None
 
 
 def _find_part(item):
@@ -54,6 +63,9 @@ def _find_part(item):
 
 
 def pytest_collection_modifyitems(config, items):
+    if _checks_accelerator(config):
+        deselect(config, items, lambda item: not item.get_closest_marker("accelerator"))
+        return
     chosen = PARTS if config.option.full else [config.option.part or "first"]
     deselect(config, items, lambda item: _find_part(item) not in chosen)
 

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from ddjax.backend import host
-from ddjax.backend.accelerators import free_accelerator_memory
+from ddjax.backend.accelerators import free_accelerator_memory, has_unknown_memory
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.processes import max_over_processes
 from ddjax.backend.unstable import list_constants
@@ -48,15 +48,16 @@ def check_and_describe_memory(simulation: Simulation) -> str:
     """
     least, peak = memory.estimate_run_memory(simulation)
     free = _available_memory(simulation)
-    place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
-    _check_fits(least, free, place)
-    if _UNDERESTIMATE * peak > free:
-        peak = least + max(_planned_temporaries(simulation, program) for program in ("advance", "measure"))
-        _check_fits(peak, free, place, _SMALLER_ROUND)
-    return (
-        f"{format_bytes(least)} for data and state, up to {format_bytes(peak)} during a round; {format_bytes(free)} is "
-        f"{place}"
-    )
+    if has_unknown_memory(simulation.mesh.local_devices[0]):
+        available = "the GPU's allocator reports no limit, so ddjax cannot check whether the run fits"
+    else:
+        place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
+        _check_fits(least, free, place)
+        if _UNDERESTIMATE * peak > free:
+            peak = least + max(_planned_temporaries(simulation, program) for program in ("advance", "measure"))
+            _check_fits(peak, free, place, _SMALLER_ROUND)
+        available = f"{format_bytes(free)} is {place}"
+    return f"{format_bytes(least)} for data and state, up to {format_bytes(peak)} during a round; {available}"
 
 
 def _group_by_memory(simulation: Simulation) -> list[list[jax.Device]]:

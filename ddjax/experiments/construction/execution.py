@@ -18,6 +18,7 @@ from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.compilation_cache import remove_truncated_entries
 from ddjax.backend.host import available_cores, cache_folder
+from ddjax.backend.muting import share_between_threads
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.settings import Settings
 from ddjax.phrases import format_count
@@ -69,17 +70,11 @@ def configure_jax(
         )
     _keep_memory()
     _enable_compilation_cache()
-    _extend_collective_timeout()
     _host_devices(settings.host_devices or available_cores())
-    if address:
-        _init_distributed(address, processes, process, warn, own_process and shares_run)
-    try:
-        jax.devices()
-    except (RuntimeError, AssertionError) as error:
-        platforms = os.environ.get("JAX_PLATFORMS", "")
-        raise InputError(
-            f"JAX cannot run with JAX_PLATFORMS={platforms!r}: {str(error) or 'there is no such backend here'}"
-        ) from None
+    with _extend_collective_timeout():
+        if address:
+            _init_distributed(address, processes, process, warn, own_process and shares_run)
+        _start_backend()
     check_backend(settings)
     if shares_run and jax.process_count() > 1:
         _disable_compilation_cache()
@@ -89,6 +84,16 @@ def configure_jax(
     jax.config.update("jax_enable_x64", settings.precision == "float64")
     if shares_run and jax.process_index():
         silence_stdout()
+
+
+def _start_backend() -> None:
+    try:
+        jax.devices()
+    except (RuntimeError, AssertionError) as error:
+        platforms = os.environ.get("JAX_PLATFORMS", "")
+        raise InputError(
+            f"JAX cannot run with JAX_PLATFORMS={platforms!r}: {str(error) or 'there is no such backend here'}"
+        ) from None
 
 
 def check_precision(settings: Settings) -> None:
@@ -219,17 +224,22 @@ def _disable_compilation_cache() -> None:
     unstable.reset_cache()  # JAX reads that option only once
 
 
-def _extend_collective_timeout() -> None:
-    """Set XLA's timeout for collective operations to one hour, unless `XLA_FLAGS` sets it.
+@share_between_threads
+def _extend_collective_timeout() -> Iterator[None]:
+    """Let a backend that starts in the `with` block wait an hour in collective operations, unless `XLA_FLAGS` differs.
 
     On a CPU, the default of 40 s is too short for a busy or suspended machine. GPUs would wait without end for a GPU
-    that has failed.
+    that never joins the operation. XLA reads its flags only once. They must not stay in the environment, because the
+    XLA of another library, such as TensorFlow, aborts the process if it does not know one of them.
     """
-    flags = os.environ.get("XLA_FLAGS", "")
-    for name in _COLLECTIVE_TIMEOUTS:
-        if name not in flags and _has_flag(name):
-            flags += f" --{name}=3600"
-    os.environ["XLA_FLAGS"] = flags.strip()
+    given = os.environ.get("XLA_FLAGS")
+    missing = [name for name in _COLLECTIVE_TIMEOUTS if name not in (given or "") and _has_flag(name)]
+    os.environ["XLA_FLAGS"] = " ".join([given or "", *(f"--{name}=3600" for name in missing)]).strip()
+    yield
+    if given is None:
+        del os.environ["XLA_FLAGS"]
+    else:
+        os.environ["XLA_FLAGS"] = given
 
 
 def _has_flag(name: str) -> bool:

@@ -1,6 +1,7 @@
 """A run that does not fit into memory is refused before it starts, if possible before its data are generated."""
 
 import gc
+import math
 import re
 import weakref
 from types import SimpleNamespace
@@ -10,7 +11,8 @@ import pytest
 from testlib.tiny_runs import base_settings
 
 import ddjax
-from ddjax.backend import host
+from ddjax.backend import host, strategies
+from ddjax.backend.accelerators import free_accelerator_memory
 from ddjax.backend.memo import Memo
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, inputs
@@ -18,6 +20,7 @@ from ddjax.experiments.construction.experiment import build
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation import memory
 from ddjax.sweeps import worker
+from ddjax.sweeps.estimates import estimate_experiment
 
 
 def test_nothing_is_generated_for_a_run_that_cannot_fit(monkeypatch):
@@ -112,3 +115,17 @@ def test_the_fullest_accelerator_of_a_run_decides(monkeypatch):
     simulation = SimpleNamespace(mesh=mesh, problem=(), traced=jax.make_jaxpr(lambda: 0)())
     monkeypatch.setattr(capacity, "free_accelerator_memory", lambda gpu: gpu.free)
     assert capacity._available_memory(simulation) == 2e9
+
+
+@pytest.mark.slow
+def test_a_gpu_that_reports_no_limit_is_planned_as_a_gpu_and_refuses_nothing(monkeypatch):
+    """The allocator `cuda_async` reports the limit 0 without preallocation, and `platform` reports nothing."""
+    monkeypatch.setattr(jax.Device, "memory_stats", lambda gpu: {"bytes_limit": 0, "bytes_in_use": 50 * 10**9})
+    experiment = build(**base_settings("local"))
+    monkeypatch.setattr(host, "available_host_memory", lambda: 0)
+    assert "the GPU's allocator reports no limit" in capacity.check_and_describe_memory(experiment.simulation)
+    estimate = estimate_experiment(experiment)
+    assert (estimate.accelerator_memory, estimate.free_memory) == (12e9, math.inf)
+    assert strategies.chunk_size_that_fits("gpu", 10**6, 2**20) == 1024  # an eighth of 12 GB, rounded down
+    assert free_accelerator_memory(SimpleNamespace(platform="gpu", memory_stats=lambda: None)) == 12e9
+    assert free_accelerator_memory(SimpleNamespace(platform="cpu", memory_stats=lambda: None)) is None

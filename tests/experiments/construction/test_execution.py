@@ -108,16 +108,36 @@ def test_a_stored_program_that_is_half_written_is_compiled_again_without_a_word(
         jax.config.update(name, former)
 
 
-def test_cores_wait_an_hour_for_each_other(monkeypatch):
+def test_a_given_timeout_stays_and_unknown_flags_are_left_out(monkeypatch):
     """XLA ends the process if a flag is unknown."""
     monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_collective_timeout_seconds=5")
-    execution._extend_collective_timeout()
-    assert os.environ["XLA_FLAGS"].split() == [
-        "--xla_cpu_collective_timeout_seconds=5",
-        "--xla_cpu_collective_call_terminate_timeout_seconds=3600",
-        "--xla_gpu_nccl_termination_timeout_seconds=3600",
-    ]
+    with execution._extend_collective_timeout():
+        assert os.environ["XLA_FLAGS"].split() == [
+            "--xla_cpu_collective_timeout_seconds=5",
+            "--xla_cpu_collective_call_terminate_timeout_seconds=3600",
+            "--xla_gpu_nccl_termination_timeout_seconds=3600",
+        ]
+    assert os.environ["XLA_FLAGS"] == "--xla_cpu_collective_timeout_seconds=5"
     assert not execution._has_flag("xla_cpu_collective_patience")
+
+
+TIMEOUTS = """
+import os
+from jax.extend.backend import get_compile_options
+from ddjax.experiments import Settings
+from ddjax.experiments.construction.execution import configure_jax
+
+os.environ.pop("XLA_FLAGS")
+configure_jax(Settings(), own_process=False)
+options = get_compile_options(1, 1).SerializeAsString()
+print(os.environ.get("XLA_FLAGS"), options.count(bytes([128 + 3600 % 128, 3600 // 128])))  # 3,600 as a varint
+"""
+
+
+@pytest.mark.slow
+def test_cores_wait_an_hour_for_each_other_but_the_environment_keeps_no_flag(launch):
+    output, errors = launch([sys.executable, "-c", TIMEOUTS]).communicate()
+    assert output.split() == ["None", "3"], errors
 
 
 @pytest.mark.parametrize("precision", ["tf32", "bfloat16"])
