@@ -1,4 +1,4 @@
-"""Time README's sweep on an imitated GPU node, with one accelerator and 16 host cores.
+"""Time a sweep over algorithms and device counts on an imitated GPU node, with one accelerator and 16 host cores.
 
     python benchmarks/gpu_node.py [--before=CHECKOUT] [further flags of the sweep, such as --runs_at_once=3]
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from testlib.commands import posix_only
 
 ROOT = Path(__file__).parents[1]
@@ -59,3 +60,17 @@ def test_a_run_reports_its_failures_and_the_parts_that_it_left_out(tmp_path):
     assert run() == (0, ["part first passed", "parts left out: broken docs"])
     assert run("--full") == (1, ["part first passed", "part broken FAILED", "part docs passed", "parts left out: none"])
     assert run("doc") == (2, [])
+
+
+@pytest.mark.slow
+def test_the_check_of_a_machine_names_the_hardware_and_takes_a_cpu_only_on_request(launch):
+    def collect_check(platforms):
+        command = [sys.executable, "-m", "pytest", "--accelerator", "--co", "-q", "tests/algorithms/test_fedavg.py"]
+        process = launch(command, cwd=ROOT, env=os.environ | {"JAX_PLATFORMS": platforms, "PYTEST_ADDOPTS": ""})
+        return *process.communicate(), process.returncode
+
+    output, _, code = collect_check("cpu")
+    assert (code, output.startswith("hardware: 1 x cpu")) == (0, True)
+    assert re.findall(r"::test_(\S+)", output) == ["fedavg_is_the_algorithm_box_in_numpy"]
+    _, errors, code = collect_check("cpu,cpu")  # like an unset variable on a machine without accelerators
+    assert (code, errors.count("\n"), "JAX finds no GPU or TPU" in errors) == (2, 1, True)

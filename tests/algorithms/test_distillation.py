@@ -28,6 +28,7 @@ from ddjax.errors import InputError
 @pytest.mark.parametrize(
     ("consensus", "local_steps"), [("gradient", 3), ("tracking", 1), ("fresh_tracking", 1), ("neighbors", 3)]
 )
+@pytest.mark.accelerator
 def test_distillation_is_the_paper_pseudocode_in_numpy(consensus, local_steps):
     problem = small_problem("barabasi_albert:2")
     algorithm = make_distillation(make_learners(local_steps=local_steps), consensus)
@@ -121,6 +122,7 @@ def one_step(learner):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("consensus", "names"), [("tracking", ("linear", "cnn")), ("neighbors", ("linear", "mlp"))])
+@pytest.mark.accelerator
 def test_mixed_network_is_a_loop_over_single_devices(consensus, names):
     """Stacked groups of several architectures against unstacked devices that only interact when they mix."""
     problem = image_problem(devices=8)

@@ -2,12 +2,14 @@
 
 import jax
 import numpy as np
+import pytest
 from testlib.loops import Drawn, dsgd_round, joined, step_on
 from testlib.small import close, make_learners, rounds, small_problem
 
 import ddjax
 
 
+@pytest.mark.accelerator
 def test_dsgd_is_the_paper_pseudocode_in_numpy():
     problem = small_problem("directed_exponential")
     algorithm = ddjax.dsgd(make_learners(), ddjax.weighted_average())

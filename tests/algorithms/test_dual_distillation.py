@@ -48,6 +48,7 @@ def rows(stacked_groups):
         pytest.param(("linear", "mlp_4"), "squared_euclidean", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.accelerator
 def test_a_round_is_the_documented_projection(names, divergence):
     problem, population = small_problem(), make_learners(names)
     schedule = optax.linear_schedule(1.0, 0.5, 5)

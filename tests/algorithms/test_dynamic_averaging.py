@@ -19,6 +19,7 @@ KEY = jax.random.key(7)  # of `rounds`
 
 @pytest.mark.slow
 @pytest.mark.parametrize("balancing", ["one", "hedge", "full"])
+@pytest.mark.accelerator
 def test_dynamic_averaging_is_the_algorithm_box_in_numpy(balancing):
     # With "hedge", at most a sixth of all devices may violate first.
     size, period = (20, 1) if balancing == "hedge" else (DEVICES, 2)

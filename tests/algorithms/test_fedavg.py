@@ -35,6 +35,7 @@ from ddjax.mixing.server import make_server_receiver
 KEY = jax.random.key(7)  # of `rounds`
 
 
+@pytest.mark.accelerator
 def test_fedavg_is_the_algorithm_box_in_numpy():
     """C = 1/2, two local epochs in shuffled minibatches whose last is smaller, unequal devices."""
     problem, epochs = small_problem(), 2

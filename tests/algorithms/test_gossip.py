@@ -24,6 +24,7 @@ KEY = jax.random.key(7)  # of `rounds`
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("by_age", "period", "delay"), [(True, 1, 0), (False, 3, 4)])
+@pytest.mark.accelerator
 def test_gossip_is_the_algorithm_box_in_numpy(by_age, period, delay):
     """Also with turns, delays and the step size `η/t`, where `t` counts all minibatches of a model up to this one."""
     problem, count = small_problem("complete"), 12 + 4 * delay

@@ -221,6 +221,7 @@ class NormalizedCNN(nnx.Module):
 
 
 @pytest.mark.second_tier("training")
+@pytest.mark.accelerator
 def test_a_method_trains_a_cnn_as_the_core_does_and_resumes(tmp_path):
     @ddjax.method(state="m")
     def heavy_ball(s, net, step_size, inertia=0.9):

@@ -31,6 +31,7 @@ def one_group_per_device(population):
     return ddjax.Population([population.groups[0]._replace(size=1)] * DEVICES, population.batch_size)
 
 
+@pytest.mark.accelerator
 def test_rounds_are_those_of_a_loop_with_exact_least_squares():
     """Three views leave a residual, and two groups start far apart, so that the first targets are clipped."""
     algorithm = students(make_learners(("linear", "linear"), local_steps=2), views="plain", damping=0.0)

@@ -18,6 +18,7 @@ from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.mixing.inboxes import mixer_from_rule
 
 
+@pytest.mark.accelerator
 def test_float16_rounds_like_numpy_behind_a_barrier():
     """On a GPU, XLA removes a cast that is directly followed by the cast back."""
     x = np.geomspace(1e-9, 6e4, 200, dtype=np.float32)

@@ -26,6 +26,7 @@ import ddjax
 KEY = jax.random.key(7)  # of `rounds`
 
 
+@pytest.mark.accelerator
 def test_choco_is_the_algorithm_box_in_numpy():
     problem, step_size, k = small_problem(), 0.3, 4
     algorithm = ddjax.dsgd(make_learners(), ddjax.choco(compressor(f"top_k:{k}"), step_size))

@@ -31,6 +31,7 @@ def heavy_tailed(*shape):
     ("spec", "delta"),
     [("identity", 1.0), ("top_k:7", 7 / 60), ("top_k:0.25", 15 / 60), ("top_k:60", 1.0), ("sign", None)],
 )
+@pytest.mark.accelerator
 def test_deterministic_compressors_contract(spec, delta):
     """‖Q(x) − x‖² ≤ (1 − δ) ‖x‖², for 50 vectors; of `sign` the δ is its own, with equality."""
     x = heavy_tailed(50, 60)
@@ -49,6 +50,7 @@ def test_top_k_keeps_the_largest():
 
 
 @pytest.mark.parametrize(("size", "k"), [(1, 1), (64, 64), (127, 1), (199, 50)])
+@pytest.mark.accelerator
 def test_the_largest_are_found_by_bits_as_by_sorting(size, k):
     """Of equal entries the first, zeros and tiny numbers included."""
     rng = np.random.default_rng(0)

@@ -306,9 +306,14 @@ class Cnn(linen.Module):
         return linen.Dense(3)(linen.avg_pool(x, (2, 2), (2, 2)).reshape(len(x), -1))
 
 
-def test_a_cnn_learns_as_a_plain_loop_without_xlas_pooling():
+@pytest.mark.accelerator
+def test_a_cnn_learns_as_a_plain_loop():
     x = RNG.normal(size=(6, 8, 8, 2)).astype(np.float32)
     compare_with_plain_linen(Cnn, Cnn(), (x, Y, None), (x, Y))
+
+
+def test_on_a_cpu_a_cnn_needs_neither_pooling_nor_convolutions_of_xla():
+    x = np.zeros((6, 8, 8, 2), np.float32)
     learner = make_learner(Cnn, (8, 8))  # which adds the axis of the channels
     program = str(jax.make_jaxpr(learner.outputs)(jax.eval_shape(learner.init, KEY).params, x[..., 0]))
     assert "reduce_window" not in program

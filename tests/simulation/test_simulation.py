@@ -7,7 +7,17 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from testlib.small import CLASSES, DIMENSIONS, compressor, jit, make_distillation, make_learners, small_problem
+from testlib.small import (
+    CLASSES,
+    DIMENSIONS,
+    close,
+    compressor,
+    jit,
+    make_distillation,
+    make_learners,
+    rounds,
+    small_problem,
+)
 
 import ddjax
 from ddjax.backend import sharding
@@ -49,6 +59,27 @@ def test_a_run_cut_in_two_is_the_same_to_the_bit(tracking):
     equal(totals, both)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["distillation", "choco", "fedavg"])
+@pytest.mark.accelerator
+def test_a_run_on_all_chips_equals_single_rounds_on_one(name):
+    """Eleven devices leave padding on 2, 4 or 8 chips."""
+    population = make_learners(size=11)
+    algorithm = {
+        "distillation": make_distillation(population),
+        "choco": ddjax.dsgd(population, ddjax.choco(compressor("random_k:9"), 0.3)),
+        "fedavg": ddjax.fedavg(population, fraction=0.5),
+    }[name]
+    problem = small_problem(devices=11)
+    simulation = ddjax.Simulation(algorithm, problem)
+    assert simulation.mesh.size == jax.device_count()
+    start = jax.device_get(simulation.init(KEY))
+    found, _ = simulation.advance(KEY, simulation.init(KEY), simulation.zeros(), 10)
+    expected, _ = rounds(algorithm, problem, 10, start, jax.random.fold_in(KEY, 1))
+    close(jax.device_get(found), jax.device_get(expected), 1e-4)
+
+
+@pytest.mark.accelerator
 def test_a_resumed_run_is_the_same_to_the_bit(tracking, tmp_path, caplog):
     checkpoints = Checkpoints(tmp_path / "checkpoints")
     kwargs = {"key": KEY, "rounds": 30, "eval_every": 10}
@@ -210,8 +241,8 @@ def test_a_loss_far_above_where_it_began_is_divergence_in_its_round(scripted, st
         levels.append(0.95 * levels[-1] + 0.05 * loss)
     expected = 1 + int(np.argmax(np.array(levels[steps::steps]) > 30))
     assert 3 < expected < 30
-    for rounds in (30, 43):
-        run = ddjax.iterate(with_losses(scripted, losses * start * steps, steps), key=KEY, rounds=rounds, eval_every=50)
+    for count in (30, 43):
+        run = ddjax.iterate(with_losses(scripted, losses * start * steps, steps), key=KEY, rounds=count, eval_every=50)
         next(run)
         with pytest.raises(ddjax.DivergedError, match="but was") as error:
             next(run)
