@@ -4,6 +4,7 @@ NetworkX is slow to load, so other modules import this module only where they ne
 """
 
 import csv
+import itertools
 import re
 from typing import NamedTuple
 
@@ -13,15 +14,15 @@ from ddjax.errors import InputError
 from ddjax.networks.matrix_files import HEADER
 from ddjax.networks.numbering import add_note
 
-OTHER_FORMATS = (
-    "for another format, read the file with NetworkX, as in ddjax.train(topology=nx.read_edgelist(FILE, data=False))"
-)
+OTHER_FORMATS = "for another format, build a NetworkX graph from the file, and pass it as ddjax.train(topology=graph)"
 # Python refuses to parse thousands of digits. NetworkX writes `{}` after a link without data.
 _LINK = re.compile(r"\s*([0-9]{1,30})(?:\s*[,;]\s*|\s+)([0-9]{1,30})[\s,;]*(?:\{\}\s*)?(?:[#%].*)?")
 _EXTRA_COLUMNS = re.compile(r"\s*[0-9.e+]+[\s,;]+[0-9.e+]+[\s,;]+[^\s,;]")
 _BLANK_OR_COMMENT = re.compile(r"""[\s,;"]*(?:(?!#N/A|#[A-Z/0]+!)[#%].*)?""")  # but no error of a spreadsheet
 _NUMBER = re.compile(r"[0-9]{1,30}")
 _NAME = re.compile(r"[^{}<>\[\]\0]{1,200}")
+_WEIGHT = re.compile(r"[-+−]?[0-9]*[.,]?[0-9]+([eE][-+]?[0-9]+)?")
+_ATTRIBUTES = re.compile(r"""[\s,;](\{\}|\{['"].*\})\s*$""")  # as NetworkX writes them
 
 Node = int | str
 Lines = list[tuple[int, str]]  # with their numbers
@@ -84,6 +85,46 @@ def parse_edges(path: str, text: str, devices: int, directed: bool) -> nx.Graph:
 def lists_neighbours(path: str, text: str) -> bool:
     """Return whether a text is an adjacency list or a METIS file."""
     return _parse_adjacency_list(path, [*enumerate(text.split("\n"), 1)], 0) is not None
+
+
+def drop_further_columns(text: str) -> tuple[str, bool]:
+    """Keep only the two nodes in each line of an edge list; also return whether the links had weights.
+
+    After its nodes, a link may have a weight and a time, or the attributes of NetworkX. Below a header that names the
+    source and the target, it may have any columns. A text in which some line has only two columns stays unchanged.
+    """
+    lines = text.split("\n")
+    source = None  # the position of its column, if there is a header
+    has_weights = False
+    for number, line in enumerate(lines):
+        if _BLANK_OR_COMMENT.fullmatch(line):
+            continue
+        bare_line = _ATTRIBUTES.sub("", line)
+        row = _split_fields(bare_line)
+        if bare_line != line:
+            lines[number] = bare_line
+            has_weights = has_weights or "weight" in line
+        elif len(row) == 2:
+            return text, False
+        elif source is not None:
+            lines[number] = "\t".join(map(str, row[source : source + 2]))
+        elif (source := _find_source_column(row)) is not None:
+            lines[number] = ""
+            has_weights = "weight" in line.lower()
+        elif len(row) in (3, 4) and all(_WEIGHT.fullmatch(str(field)) for field in row[2:]):
+            lines[number] = "\t".join(map(str, row[:2]))
+            has_weights = True
+    return "\n".join(lines), has_weights
+
+
+def _find_source_column(row: list[Node]) -> int | None:
+    """Return the position of the source in a header; `None` if the row is none."""
+    names = [str(name).lower() for name in row]
+    for position, pair in enumerate(itertools.pairwise(names)):
+        if pair in (("source", "target"), ("from", "to")):
+            return position
+    has_index_column = len(names) > 2 and not names[0]
+    return 1 if has_index_column else None
 
 
 def _interpret_first_link(graph: nx.Graph, content: _Content, devices: int) -> list[tuple[Node, Node]]:
@@ -163,7 +204,7 @@ def _explain_line(place: str, line: str) -> InputError:
     if _EXTRA_COLUMNS.match(line):
         return InputError(
             f"{place}: expected only two nodes, got {quotation}; remove the further columns; --topology=graph:FILE "
-            f"reads an adjacency matrix, and --topology=matrix:FILE mixing weights; {OTHER_FORMATS}"
+            "reads an adjacency matrix or links that all have weights, and --topology=matrix:FILE mixing weights"
         )
     return InputError(f"{place}: expected two nodes (whole numbers from 0, or names), got {quotation}; {OTHER_FORMATS}")
 

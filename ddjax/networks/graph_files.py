@@ -14,8 +14,8 @@ import scipy.io
 import scipy.sparse
 
 from ddjax.errors import InputError
-from ddjax.networks.edge_files import OTHER_FORMATS, lists_neighbours, parse_edges
-from ddjax.networks.matrix_files import is_dense_matrix, read_matrices
+from ddjax.networks.edge_files import OTHER_FORMATS, drop_further_columns, lists_neighbours, parse_edges
+from ddjax.networks.matrix_files import is_dense_matrix, parse_labelled_matrix, read_matrices
 from ddjax.networks.numbering import add_note
 from ddjax.networks.weights import has_one_way_links
 from ddjax.text_files import read_text
@@ -24,12 +24,18 @@ _MOST_BYTES = 250 * 10**6
 _MOST_NODES = 10**6  # that a header may announce
 _GML_START = r"(?m)^[ \t]*graph\s*\["
 _IGNORED_WEIGHTS = "the weights of the edges are not used; --mixing_weights determines the matrix"
+# What the first lines of KONECT, SNAP and Gephi say about a list of links.
+_DECLARATIONS = {
+    "bipartite": r"\A\s*%\s*bip\b",
+    "directed": r"\A\s*%\s*asym\b|^#\s*directed graph\b|\A\W*source\W+target\W.*\btype\b.*\n.*\bdirected\b",
+}
 
 
 def read_graph(path: str, devices: int) -> nx.Graph:
-    """Read GML, GraphML, Pajek, Matrix Market, an adjacency matrix or an undirected edge list.
+    """Read GML, GraphML, Pajek, Matrix Market, an adjacency matrix or an edge list.
 
-    The content determines the format. `devices` is as in `parse_edges`.
+    The content determines the format. `devices` is as in `parse_edges`. The graph of an edge list has the attribute
+    `declared`, which is `bipartite` or `directed` if its file says so; it is undirected unless it is declared directed.
 
     Raises:
       InputError: the file is missing, too large, malformed or in another format.
@@ -39,9 +45,22 @@ def read_graph(path: str, devices: int) -> nx.Graph:
     text = _read_limited(path, "graph file")
     if file_format := _detect_format(text):
         return _simplify(_parse_format(path, text, file_format))
-    if is_dense_matrix(text) and not lists_neighbours(path, text):
+    if lists_neighbours(path, text):
+        return parse_edges(path, text, devices, directed=False)
+    if labelled := parse_labelled_matrix(path, text):
+        names, matrix = labelled
+        return _simplify(nx.relabel_nodes(_from_adjacency_matrix(matrix, first=0), dict(enumerate(names))))
+    if is_dense_matrix(text):
         return _simplify(_read_adjacency_matrix(path))
-    return parse_edges(path, text, devices, directed=False)
+    declared = _find_declaration(text)
+    links, has_weights = drop_further_columns(text)
+    graph = parse_edges(path, links, devices, directed=declared == "directed")
+    if has_weights:
+        add_note(graph, _IGNORED_WEIGHTS)
+    if not has_one_way_links(graph):
+        graph = nx.Graph(graph)
+    graph.graph["declared"] = declared
+    return graph
 
 
 def read_edge_list(path: str, devices: int, directed: bool) -> nx.Graph:
@@ -49,7 +68,16 @@ def read_edge_list(path: str, devices: int, directed: bool) -> nx.Graph:
     text = _read_limited(path, "edge file")
     if file_format := _detect_format(text):
         raise InputError(f"{path} is a {file_format.name} file; use --topology=graph:FILE")
-    return parse_edges(path, text, devices, directed)
+    graph = parse_edges(path, text, devices, directed)
+    graph.graph["declared"] = _find_declaration(text)
+    if graph.graph["declared"] == "directed" and not directed:
+        add_note(graph, "the directions that the file declares are ignored; --topology=graph:FILE keeps them")
+    return graph
+
+
+def _find_declaration(text: str) -> str:
+    start = text[:2000]
+    return next((kind for kind, sign in _DECLARATIONS.items() if re.search(sign, start, re.I | re.M)), "")
 
 
 def copy_links(graph: nx.Graph) -> nx.Graph:
@@ -138,7 +166,7 @@ def _parse_graphml(text: str) -> nx.Graph:
 
 
 def _parse_matrix_market(text: str) -> nx.Graph:
-    content = f"{text.strip()}\n".encode()
+    content = f"%%{text.strip().lstrip('%')}\n".encode()  # many published files have only one percent sign
     rows, columns, entries, *_ = scipy.io.mminfo(io.BytesIO(content))
     if rows != columns:
         raise ValueError(f"an adjacency matrix must be square, but this one has {rows} rows and {columns} columns")
@@ -204,7 +232,7 @@ class _Format(NamedTuple):
 
 
 _FORMATS = (
-    _Format("Matrix Market", r"\A\s*%%MatrixMarket", _parse_matrix_market),
+    _Format("Matrix Market", r"\A\s*%%?MatrixMarket", _parse_matrix_market),
     _Format("GraphML", r"<graphml[\s>]", _parse_graphml),
     _Format("Pajek", r"(?im)^[ \t]*\*vertices[ \t]+\d", _parse_pajek),
     _Format("GML", _GML_START, _parse_gml),

@@ -1,5 +1,6 @@
 """Reader of files that hold mixing matrices."""
 
+import csv
 import re
 from pathlib import Path
 
@@ -57,6 +58,34 @@ def is_dense_matrix(text: str) -> bool:
     """Return whether a text has the shape of a matrix with at least three rows."""
     lines = _split_lines(text)
     return _count_rows(lines) > 2 and not _are_weighted_links(lines)
+
+
+def parse_labelled_matrix(path: str, text: str) -> tuple[list[str], np.ndarray] | None:
+    """Return the names and the matrix of a table whose rows and columns have names; `None` for any other text.
+
+    Raises:
+      InputError: the rows have other names than the columns, or an entry is no number.
+    """
+    lines = [line for line in text.split("\n") if line.strip(' \t,;"') and not line.startswith(("#", "%"))]
+    size = len(lines) - 1
+    if size < 3:
+        return None
+    separator = next((sign for sign in "\t;," if sign in lines[0]), " ")
+    reader = csv.reader((line.rstrip(" \t,;") for line in lines), delimiter=separator, skipinitialspace=True)
+    header = [name.strip() for name in next(reader)]
+    columns = header[-size:]
+    has_number_in_corner = len(header) > size and bool(_parse_numbers(header[0]))
+    if len(header) not in (size, size + 1) or len({*columns}) < size or has_number_in_corner:
+        return None
+    rows = {row[0].strip(): row[1:] for row in reader}
+    if rows.keys().isdisjoint(columns) or max(map(len, rows.values())) != size:
+        return None
+    if missing := [name for name in columns if name not in rows]:
+        raise InputError(f"{path} has a column {missing[0]!r}, but no such row; rows and columns need the same names")
+    matrix = [_parse_numbers(";".join(rows[name])) for name in columns]
+    if wrong := [name for name, row in zip(columns, matrix, strict=True) if len(row) != size]:
+        raise InputError(f"{path}: the row {wrong[0]!r} needs {size} numbers; write 0 where there is no link")
+    return columns, np.array(matrix)
 
 
 def _split_lines(text: str) -> list[tuple[int, str]]:

@@ -10,7 +10,15 @@ import networkx as nx
 from ddjax.errors import InputError
 from ddjax.networks import numbering
 from ddjax.networks.graphs import MOST_DRAWS, SEED_STRIDE, describe_draws, normalize_graph
-from ddjax.networks.registry import EarlierRequest, FileEntry, GeneratorEntry, RandomEntry, Request, TopologyEntry
+from ddjax.networks.registry import (
+    EarlierRequest,
+    FileEntry,
+    GeneratorEntry,
+    RandomEntry,
+    Request,
+    TopologyEntry,
+    UndeclaredRequest,
+)
 from ddjax.registry import Choice
 
 Choices = Sequence[Choice[TopologyEntry]]
@@ -42,7 +50,7 @@ def draw_members(choices: Choices, request: Request, must_cover: bool = False) -
     for turn, choice in enumerate(choices):
         graph = _build_member(choice, request.devices, request.seed + turn)
         if isinstance(choice.entry, FileEntry):
-            snapshots[turn] = graph
+            snapshots[turn] = _apply_declaration(graph, choice, request)
         elif isinstance(choice.entry, GeneratorEntry):
             members[turn] = normalize_graph(graph)
         else:
@@ -64,6 +72,25 @@ def _build_member(choice: Choice[TopologyEntry], devices: int, seed: int) -> nx.
         raise InputError(
             f"topology {choice.spec!r} on {devices} devices: {error}; expected {choice.entry.usage!r}"
         ) from None
+
+
+def _apply_declaration(graph: nx.Graph, choice: Choice[TopologyEntry], request: Request) -> nx.Graph:
+    """Refuse a file that is declared bipartite, and note declared directions; stored work keeps its misread graph."""
+    declared = graph.graph.get("declared")
+    has_declared_directions = declared == "directed" and choice.entry.name == "graph" and graph.is_directed()
+    if declared != "bipartite" and not has_declared_directions:
+        return graph
+    if isinstance(request, UndeclaredRequest):
+        graph = nx.Graph(graph) if has_declared_directions else graph
+        numbering.add_note(graph, f"as in the earlier version of ddjax, it is ignored that the file is {declared}")
+    elif has_declared_directions:
+        numbering.add_note(graph, "the file declares directed links")
+    else:
+        raise InputError(
+            "the file is bipartite, and each of its two columns numbers other nodes from 1; give the nodes of the "
+            "second column their own numbers, and remove the first line"
+        )
+    return graph
 
 
 def _is_union_connected(members: Sequence[nx.Graph]) -> bool:

@@ -12,7 +12,10 @@ import scipy.io
 
 import ddjax
 from ddjax.errors import InputError
+from ddjax.experiments import Settings, build
+from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.options.objects import ObjectNames
+from ddjax.experiments.options.settings import replace_conventions
 from ddjax.networks import build_topology, mixing_matrix
 from ddjax.networks.node_counts import count_nodes
 
@@ -191,6 +194,12 @@ def pajek_lists(path):
     Path(path).write_text("*Vertices 12\n*Arcslist\n" + "\n".join(rows))
 
 
+def edge_table(graph, **columns):
+    return nx.to_pandas_edgelist(graph).rename(columns=str.title).assign(**columns)
+
+
+ONE_PERCENT = "%MatrixMarket matrix coordinate pattern symmetric\n"
+WEIGHTED = nx.from_numpy_array(2.5 * LINKS)
 SAME_LABELS = "% a comment\n*Vertices 12\n" + "".join(f'{n + 1} "a town"\n' for n in range(12))
 GRAPH_FILES = {
     "names.gml": lambda path: nx.write_gml(NAMED, path),
@@ -213,6 +222,20 @@ GRAPH_FILES = {
     "names.csv": lambda path: nx.to_pandas_edgelist(NAMED).to_csv(path, index=False),
     "titled.csv": lambda path: write(path, LOLLIPOP.edges, head="Links of the sites\nfrom to\n"),
     "names.tsv": lambda path: nx.write_edgelist(NAMED, path, delimiter="\t"),
+    "weights.edges": lambda path: nx.write_weighted_edgelist(WEIGHTED, path),
+    "weights_as_attributes.edges": lambda path: nx.write_edgelist(WEIGHTED, path),
+    "weights_as_floats.txt": lambda path: np.savetxt(path, [*WEIGHTED.edges(data="weight")]),
+    "weights_with_index.csv": lambda path: nx.to_pandas_edgelist(WEIGHTED).to_csv(path, sep=";", decimal=","),
+    "weights_and_times.konect": lambda path: Path(path).write_text(
+        "% sym positive\n% 17 12 12\n" + "".join(f"{i + 1} {j + 1} 3 1247658439\n" for i, j in LOLLIPOP.edges)
+    ),
+    "names_of_gephi.csv": lambda path: edge_table(NAMED, Type="Undirected", Label="a, b").to_csv(path, index=False),
+    "index.csv": lambda path: pd.DataFrame([*LOLLIPOP.edges]).to_csv(path),
+    "one_percent.mtx": lambda path: write(path, LOLLIPOP.edges, 1, f"{ONE_PERCENT}12 12 17\n"),
+    "names_in_table.csv": lambda path: nx.to_pandas_adjacency(NAMED).to_csv(path),
+    "names_reversed.tsv": lambda path: nx.to_pandas_adjacency(NAMED)[::-1].to_csv(path, sep="\t", index_label="id"),
+    "names_as_in_r.txt": lambda path: nx.to_pandas_adjacency(NAMED).to_csv(path, sep=" ", index_label=False),
+    "from_one.csv": lambda path: pd.DataFrame(LINKS, range(1, 13), range(1, 13)).to_csv(path, sep=";", decimal=","),
 }
 
 
@@ -222,7 +245,7 @@ def test_a_graph_file_gives_its_size_and_its_links(name):
     GRAPH_FILES[name](name)
     built = load(f"graph:{name}")
     np.testing.assert_allclose(built.matrices[0].toarray(), metropolis(LINKS))
-    assert ("weights of the edges" in built.note) == (name == "weights.csv")
+    assert ("weights of the edges" in built.note) == name.startswith("weights")
     if name.startswith("names"):
         assert built.nodes == tuple(f"site {n}" for n in range(12))
 
@@ -234,6 +257,40 @@ def test_the_arcs_of_a_file_point_from_sender_to_receiver():
     for name in "mixed.net", "links.txt":
         matrix = load(f"graph:{name}", stochastic="column").matrices[0].toarray()
         np.testing.assert_allclose(matrix.T, [[1 / 2, 1 / 2, 0], [0, 1 / 2, 1 / 2], [1 / 3, 1 / 3, 1 / 3]])
+
+
+ARCS = [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2), (2, 0), (4, 1), (1, 3)]
+DECLARED = {
+    "KONECT": lambda: write("arcs", ARCS, 1, "% asym unweighted\n"),
+    "SNAP": lambda: write("arcs", ARCS, 0, "# Directed graph (each unordered pair of nodes is saved once): a.txt\n"),
+    "Gephi": lambda: edge_table(nx.DiGraph(ARCS), Type="Directed").to_csv("arcs", index=False),
+}
+
+
+@pytest.mark.usefixtures("in_folder")
+@pytest.mark.parametrize("source", DECLARED)
+def test_declared_directions_are_kept(source):
+    DECLARED[source]()
+    built = load("graph:arcs", stochastic="column")
+    links = built.matrices[0].toarray().T * (1 - np.eye(5))
+    assert {*map(tuple, np.argwhere(links).tolist())} == {*ARCS}
+    assert "declares directed links" in built.note
+
+
+@pytest.mark.usefixtures("in_folder")
+@pytest.mark.parametrize("head", ["% asym unweighted\n", "% bip unweighted\n"])
+def test_stored_work_keeps_the_graph_that_ignores_a_declaration_and_says_so(head):
+    write("arcs", ARCS, 1, head)
+    settings = Settings(algorithm="dsgd", models="linear", devices=5, topology="graph:arcs")
+    topology = build(replace_conventions(settings, read_conventions({"defaults_of": "0.8"}))).topology
+    np.testing.assert_allclose(topology.matrices[0].toarray(), metropolis(nx.to_numpy_array(nx.Graph(ARCS))))
+    assert "it is ignored that the file is" in topology.note
+
+
+@pytest.mark.usefixtures("in_folder")
+def test_an_undirected_edge_list_says_that_it_drops_declared_directions():
+    DECLARED["SNAP"]()
+    assert "directions that the file declares are ignored" in load("edges:arcs").note
 
 
 @pytest.mark.usefixtures("in_folder")
@@ -317,7 +374,11 @@ REFUSED = {
     "must be square": f"{MARKET}2 3 1\n1 2\n",
     "not a readable Matrix Market file": f"{MARKET}3 3 2\n1 2\n",
     "missing or infinite": "0,1,1,1\n1,0,,1\n1,1,0,1\n1,1,1,0\n",
-    "with NetworkX": "graph G {\n a -- b;\n}\n",
+    "build a NetworkX graph": "graph G {\n a -- b;\n}\n",
+    "is bipartite": "% bip unweighted\n% 4 2 2\n1 1\n1 2\n2 1\n2 2\n",
+    "a column 'c', but no such row": ",a,b,c\na,0,1,1\nb,1,0,1\nd,1,1,0\n",
+    "the row 'b' needs 3 numbers": ",a,b,c\na,0,1,1\nb,1,-,1\nc,1,1,0\n",
+    "expected only two nodes, got '0 0 1'": "from to\n" + "".join(f"{n} {n} {n + 1}\n" for n in range(9)),
 }
 
 

@@ -70,7 +70,7 @@ from ddjax.models import by_name, micro_batch_for
 from ddjax.models.build import Constructor
 from ddjax.networks import TOPOLOGIES, Faulty, Request, Topology
 from ddjax.networks.faults import draw_rates
-from ddjax.networks.registry import EarlierRequest
+from ddjax.networks.registry import EarlierRequest, UndeclaredRequest
 from ddjax.networks.topology import build_idle_ring, build_requested_topology
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
@@ -175,7 +175,9 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     product = settings.mixing_product
     if mixer and "by_link" in mixer.traits and not TOPOLOGIES.parse(spec).entry.whole:
         product = product or "gather"
-    request_type = Request if settings._conventions.sorts_nodes_by_number else EarlierRequest
+    request_type = Request if settings._conventions.reads_graph_declarations else UndeclaredRequest
+    if not settings._conventions.sorts_nodes_by_number:
+        request_type = EarlierRequest
     if "topology" in used or weights:
         request = request_type(settings.devices, weights, settings.seed, stochastic, product)
         build = functools.partial(build_requested_topology, spec, request)

@@ -11,7 +11,7 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
-_UNTIL_0_8 = Conventions(uniform_start=True, adapts_choco_step=False)
+_UNTIL_0_8 = Conventions(uniform_start=True, adapts_choco_step=False, reads_graph_declarations=False)
 _BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
     "0.5": _UNTIL_0_8._replace(
         reading=OLDEST_RULES,

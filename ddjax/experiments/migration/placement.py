@@ -6,8 +6,8 @@ from typing import Any
 
 from ddjax.errors import InputError
 from ddjax.experiments.migration.defaults import read_conventions
-from ddjax.networks import TOPOLOGIES, Request
-from ddjax.networks.registry import EarlierRequest, parse_graph
+from ddjax.networks import TOPOLOGIES
+from ddjax.networks.registry import EarlierRequest, UndeclaredRequest, parse_graph
 from ddjax.ordering import sort_names
 
 
@@ -59,7 +59,7 @@ def _are_snapshots_shifted(topology: str, devices: int) -> bool:
     try:
         choices = [*map(parse_graph, topology.removeprefix("alternating:").split("+"))]
         earlier = draw_members(choices, EarlierRequest(devices))
-        present = draw_members(choices, Request(devices))
+        present = draw_members(choices, UndeclaredRequest(devices))
     except InputError:
         return True
     return any(first.edges != second.edges for first, second in zip(earlier, present, strict=True))

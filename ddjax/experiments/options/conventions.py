@@ -21,6 +21,7 @@ class Conventions(NamedTuple):
       sorts_nodes_by_number: whether the node `2` comes before the node `10`, and all snapshots share one numbering.
       uniform_start: whether the estimates of distillation start uniform, instead of at a device's own soft decisions.
       adapts_choco_step: whether the default of `choco_step_size` follows from the compressor, or is a constant.
+      reads_graph_declarations: whether an edge list can declare itself directed or bipartite.
     """
 
     reading: ReadingRules = ReadingRules()
@@ -34,3 +35,4 @@ class Conventions(NamedTuple):
     sorts_nodes_by_number: bool = True
     uniform_start: bool = False
     adapts_choco_step: bool = True
+    reads_graph_declarations: bool = True
