@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 from asynchrony import asynchronous_server
+from choco_steps import choco_steps
 from common import (
     DOCS,
     RUNS,
@@ -215,7 +216,7 @@ def flax_tutorial() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, different_architectures, logits_against_dsgd, one_bit_logits, convergence),
+        *(rivals, choco_steps, different_architectures, logits_against_dsgd, one_bit_logits, convergence),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies, text_models, consensus_rules, tracking_on_cnns),

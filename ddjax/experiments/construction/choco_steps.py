@@ -102,10 +102,10 @@ def _estimate_stable_step(probe: _Probe, topology: Topology, traits: Collection[
     contraction, energy, density = probe
     if contraction <= 0:  # no step size is known to be stable
         return 0.01
-    factor = 2 / 3 + 2 * topology.matrices[0].diagonal().min()
+    factor = min(2 / 3 + 2 * topology.matrices[0].diagonal().min(), 4 / 3)
     if 2 * density < contraction < 0.05:  # the few largest entries of real differences exceed those of uniform ones
         factor *= 1.25
-    step = contraction * min(factor, 4 / 3)
+    step = contraction * factor
     step *= 0.35 if energy > 1 else math.sqrt(contraction / energy)  # the root is 1 for sparsification and signs
     if not all_symmetric(topology.matrices):
         step = min(step, 0.75 * contraction, 0.1)
