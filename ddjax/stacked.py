@@ -70,16 +70,6 @@ def mark_statistics(params: dict, statistics: dict, constant: bool = False) -> d
     return marked
 
 
-def unmark_statistics(params: PyTree) -> PyTree:
-    """Undo `mark_statistics`, so that other libraries get plain keys."""
-    if not isinstance(params, dict):
-        return params
-    return {
-        type(key).__bases__[-1](key) if isinstance(key, _StatisticKey) else key: unmark_statistics(value)
-        for key, value in params.items()
-    }
-
-
 def has_changing_statistics(x: PyTree) -> bool:
     """Return whether `x` has running statistics other than constants."""
     keys = (getattr(entry, "key", None) for path, _ in jax.tree_util.tree_leaves_with_path(x) for entry in path)

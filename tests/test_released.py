@@ -16,7 +16,8 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
-from testlib.public_surface import COMMANDS, flags, parameters, written
+from testlib.manual import ROOT
+from testlib.public_surface import COMMANDS, documented, flags, parameters, written
 
 import ddjax
 from ddjax.cli import sweep
@@ -111,6 +112,14 @@ def fault(name, before):
     if before[:position] != after[:position] or lost or added:
         return f"{name} took {before}, now {after}"
     return ""
+
+
+def test_public_named_tuples_keep_their_lengths_and_no_new_one_appears():
+    """Programs unpack them, so they cannot grow; a new record is a dataclass."""
+    values = {name: pkgutil.resolve_name(name) for name in documented(ROOT)}
+    classes = {name: value for name, value in values.items() if isinstance(value, type)}
+    lengths = {name: len(value._fields) for name, value in classes.items() if hasattr(value, "_fields")}
+    assert lengths == json.loads((ROOT / "tests/released/535a9e15/named_tuples.json").read_text())
 
 
 def example_of_0_1():

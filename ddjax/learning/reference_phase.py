@@ -67,7 +67,7 @@ def check_plain_loss(population: Population, name: str) -> None:
         raise InputError(f"{name} prescribes the loss on private examples; leave out --loss, or use another algorithm")
     check_no_dp_sgd(population, name, "it has its own loss on private examples")
     if any(group.learner.adjusts for group in population.groups):
-        raise InputError(f"{name} has its own loss, which cannot use prior_adjustment; leave out that setting")
+        raise InputError(f"{name} has its own loss, which cannot use logit adjustment; leave out --logit_adjustment")
     if any(group.learner.augments for group in population.groups):
         raise InputError(f"{name} has its own loss, which cannot use augment; leave out that setting")
 

@@ -1,7 +1,5 @@
 """Random views of the reference set, which all devices derive from a shared key without sending a byte."""
 
-from collections.abc import Callable
-
 import jax
 import jax.numpy as jnp
 
@@ -12,8 +10,6 @@ from ddjax.learning.reference_phase import draw_reference
 from ddjax.registry import Entry, Registry
 from ddjax.stacked import expand_like
 from ddjax.types import Problem
-
-DrawViews = Callable[[jax.Array, Problem, int], jax.Array]  # `(key, problem, count) → [count, …]`
 
 VIEWS: Registry[Entry] = Registry("views")
 

@@ -226,11 +226,6 @@ class Store:
                     "or name a new folder"
                 )
 
-    def check_finished_runs(self) -> None:
-        """Raise `InputError` if a file or a user's code has changed since the finished runs used it."""
-        self.check_files()
-        self.check_code(lambda run: {})
-
     def check_files(self) -> None:
         """Raise `InputError` if a file has changed since the finished runs read it."""
         configs = self.read_configs()

@@ -215,7 +215,7 @@ def test_scores_are_those_of_the_honest_devices(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"algorithm": "gossip", "liars": "flip:0.2"}, "--liars is not used by gossip; it belongs to .*fedavg"),
+        ({"algorithm": "gossip", "liars": "flip:0.2"}, "--byzantine is not used by gossip; it belongs to .*fedavg"),
         (
             {"algorithm": "fedavg", "mixing": "clipped_gossip"},
             "server of fedavg averages, or uses trimmed_mean:K, geometric_median, krum.*, median",

@@ -18,6 +18,7 @@ TINY = {"algorithm": "dsgd", "models": "linear", "rounds": 4, "eval_every": 2, "
     ("name", "formula", "value"),
     [
         ("examples_per_device", "100/N", 14),
+        ("examples_per_device", "58000//N", 8285),
         ("learning_rate", "0.01*sqrt(N)", 0.01 * math.sqrt(7)),
         ("local_steps", "max(2,N/2)", 4),
         ("topology", "erdos_renyi:2*log(N)/N", f"erdos_renyi:{2 * math.log(7) / 7}"),

@@ -23,7 +23,7 @@ EXPECTED = {
     """,
     "does not work with epsilon": "moon",
     "epsilon needs steps that draw": "local_dsgd",
-    "--liars does not work": "ad_psgd async_distillation",
+    "--byzantine does not work": "ad_psgd async_distillation",
     "averages, or uses trimmed_mean": """
         apfl ditto ds_fl fedadam fedavg fedavgm fedbn feddyn fedmd fednova fedper fedprox fedrep fedsa_lora fedsam
         fedyogi ffa_lora fml lg_fedavg moon pfedme qffl scaffold

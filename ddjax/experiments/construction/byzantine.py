@@ -57,7 +57,7 @@ class ThreatModel(NamedTuple):
             return problem
         if infer_task(problem.y) is not CLASSIFICATION:
             reason = "the task is regression" if problem.y.dtype.kind == "f" else "the task is no plain classification"
-            raise InputError(f"--liars={self.kind} changes class labels, but {reason}")
+            raise InputError(f"--byzantine={self.kind} changes class labels, but {reason}")
         labels = np.array(problem.y)
         indices = np.asarray(problem.private_indices)
         held = np.arange(indices.shape[1]) < np.asarray(problem.private_counts)[:, None]

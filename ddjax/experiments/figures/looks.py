@@ -8,8 +8,8 @@ from ddjax.experiments.figures.figure_style import COLORS, MARKERS, STYLES
 _BLACK = len(COLORS) - 1
 # The colours of common algorithms in all figures; of two with one colour, the earlier one keeps it.
 _USUAL_COLORS = {
-    **{"distillation": 0, "dsgd": 1, "fedavg": 2, "dual_distillation": 3, "choco": 4, "server_distillation": 5},
-    **{"local": _BLACK, "student_distillation": 0, "augmented_distillation": 0},
+    **{"distillation": 0, "dsgd": 1, "fedavg": 2, "dual_distillation": 3, "choco": 4, "student_distillation": 5},
+    **{"local": _BLACK, "augmented_distillation": 0, "server_distillation": 5, "dynamic_averaging": 5},
 }
 
 

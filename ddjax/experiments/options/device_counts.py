@@ -87,7 +87,7 @@ def _compute(text: str, devices: int) -> float:
         value = float(evaluate_formula(text, {DEVICES: float(devices)}))
     except SyntaxError:
         raise InputError(
-            "a formula has only N, numbers, + - * / **, sqrt, log, min and max, as in 0.01*sqrt(N)"
+            "a formula has only N, numbers, + - * / // **, sqrt, log, min and max, as in 0.01*sqrt(N)"
         ) from None
     except (ArithmeticError, ValueError, TypeError):
         value = math.nan

@@ -8,7 +8,8 @@ from typing import Any
 
 DEVICES = "N"
 _FUNCTIONS = {"sqrt": math.sqrt, "log": math.log, "min": min, "max": max}
-_ARITHMETIC = ast.Expression, ast.BinOp, ast.UnaryOp, ast.Call, ast.Load, ast.Add, ast.Sub, ast.Mult, ast.Div, ast.Pow
+_OPERATORS = ast.Add, ast.Sub, ast.Mult, ast.Div, ast.FloorDiv, ast.Pow, ast.USub
+_ARITHMETIC = ast.Expression, ast.BinOp, ast.UnaryOp, ast.Call, ast.Load, *_OPERATORS
 _LONGEST = 500  # characters; Python's parser fails on deeper nesting
 
 
@@ -20,7 +21,7 @@ def parse_formula(text: str, symbols: Collection[str]) -> ast.Expression:
     for node in ast.walk(tree):
         if isinstance(node, ast.Constant) and isinstance(node.value, int | float):
             node.value = float(node.value)  # a power of integers could take for ever
-        elif not (isinstance(node, (*_ARITHMETIC, ast.USub)) or getattr(node, "id", "") in (*symbols, *_FUNCTIONS)):
+        elif not (isinstance(node, _ARITHMETIC) or getattr(node, "id", "") in (*symbols, *_FUNCTIONS)):
             raise SyntaxError(text)
     return tree
 

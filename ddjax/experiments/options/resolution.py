@@ -14,7 +14,7 @@ from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.added import check_parameter_name
 from ddjax.experiments.options.conditions import BINDING, escapes_condition
-from ddjax.experiments.options.fields import ADDED_SECTION, Field, Role, builtin_fields
+from ddjax.experiments.options.fields import ADDED_SECTION, ESTABLISHED_NAMES, Field, Role, builtin_fields
 from ddjax.experiments.options.measurements import measurement_conflicts
 from ddjax.experiments.options.parameters import (
     ADDED_SETTINGS,
@@ -334,7 +334,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
         yield "--polyak_limit must know the length of a step, so it needs SGD, with or without momentum"
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
-            yield f"--{name} does not work with {settings.algorithm}, because {reason}"
+            yield f"--{ESTABLISHED_NAMES.get(name, name)} does not work with {settings.algorithm}, because {reason}"
     for key, field in select_parameters(settings).items():
         if key in resolved.used and getattr(settings, key) is None:
             owners = (entry.name for entry, _ in list_selected_entries(vars(settings)) if field.name in entry.declared)
@@ -450,7 +450,7 @@ def check_settings(settings: Settings) -> ResolvedSettings:
                 choices = (
                     f"{textwrap.shorten(choices, 80, placeholder=' …')}; to use it, add it to `settings` in your entry"
                 )
-            raise InputError(f"--{field.name} is not used by {without}; it belongs to {choices}")
+            raise InputError(f"--{field.flag} is not used by {without}; it belongs to {choices}")
     try:
         resolved.settings.check()  # the settings that the algorithm's name fixes must agree with the others
     except InputError as error:
