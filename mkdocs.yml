@@ -120,6 +120,7 @@ nav:
       - Convergence studies: convergence.md
       - Python interface: python.md
       - Execution: execution.md
+      - Troubleshooting: troubleshooting.md
       - Extending ddjax: extending.md
   - Results: results.md
   - Published experiments: published.md
