@@ -172,7 +172,6 @@ def divide_devices(
     *,
     num_outputs: int | None = None,
     may_be_equal: bool = False,
-    max_size: int | None = None,
 ) -> DeviceBlocks:
     """Divide the devices behind an algorithm's `predict` into blocks whose parameters stay in cache.
 
@@ -185,16 +184,13 @@ def divide_devices(
       num_outputs: `K`, if it is known; this saves a trace.
       may_be_equal: whether to compare the parameters of a group's devices, and to compute only one block if all are
         equal, as at the start or after an all-reduce.
-      max_size: limit for the models in a block on each accelerator, for callers that keep their outputs on all
-        examples. If the models are unknown, each block then computes all devices, and keeps its own.
     """
     load = devices * max(1, num_outputs // _CLASSES) if num_outputs else decisions_per_example(predict, x)
-    size = min(devices, max_size or devices)
-    is_single_block = size == devices < _MANY
+    is_single_block = devices < _MANY
     models = None if is_single_block else find_models(predict)
     if models is None:
-        return DeviceBlocks([_divide_predictions(predict, devices, size)], load)
-    groups = [_divide_models(group, min(size, _choose_device_block(group, x)), may_be_equal) for group in models]
+        return DeviceBlocks([GroupBlocks(lambda number: predict, 1, devices, np.arange(devices), 1)], load)
+    groups = [_divide_models(group, min(devices, _choose_device_block(group, x)), may_be_equal) for group in models]
     at_once = max(_MANY, *(group.size // sharding.shard_count() for group in groups))
     return DeviceBlocks(groups, load // devices * at_once)
 
@@ -208,18 +204,6 @@ def _choose_device_block(models: GroupModels, x: Any) -> int:
     parameter_bytes = sum(map(unpadded_bytes, jax.tree.leaves(models.devices.params))) // models.size
     size = strategies.choose_evaluation_chunk(sharding.mesh_platform(), parameter_bytes)
     return size if models.is_single_layer else min(size, models.group.chunk or size)
-
-
-def _divide_predictions(predict: Predict, devices: int, size: int) -> GroupBlocks:
-    """Make blocks of `size` devices from a function that can only compute all devices."""
-
-    def select(number: Any) -> Predict:
-        if size == devices:
-            return predict
-        return lambda x: predict(x).take(number * size + jnp.arange(size), axis=0, mode="clip")
-
-    count = math.ceil(devices / size)
-    return GroupBlocks(select, count, size, np.arange(devices), count)
 
 
 def _divide_models(models: GroupModels, max_size: int, may_be_equal: bool) -> GroupBlocks:

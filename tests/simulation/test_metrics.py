@@ -67,7 +67,10 @@ def test_blocks_of_devices_give_the_metrics_of_numpy(kind, monkeypatch):
         return predict_groups([GroupModels(first, devices[0]), GroupModels(second, shared, is_shared=True)], x)
 
     def evaluate(devices, problem):
-        few = blocks.divide_devices(partial(predict, devices), 14, x, max_size=3)
+        choose = blocks._choose_device_block
+        with monkeypatch.context() as patch:
+            patch.setattr(blocks, "_choose_device_block", lambda models, x: min(3, choose(models, x)))
+            few = blocks.divide_devices(partial(predict, devices), 14, x)
         outputs = few.map(lambda predict: predict(problem.x_test))
         return evaluate_devices(partial(predict, devices), problem, scored=scored), outputs
 
