@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.data import DATASETS, PARTITIONS
 from ddjax.data.labels import join_names
 from ddjax.data.readers.folder_levels import are_owner_names
 from ddjax.data.readers.folders import find_misread_classes
@@ -23,6 +24,7 @@ from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
+from ddjax.networks import TOPOLOGIES
 from ddjax.registry import Registry
 
 Runs = Sequence[Mapping[str, Any]]  # for each run, setting → value, with every built-in setting
@@ -91,6 +93,13 @@ def _steps_after_robust_mixing(run: Mapping[str, Any]) -> bool:
     entry = MIXERS.own.get(run["mixing"].partition(":")[0])
     is_affected = entry is None or entry.rule or entry.name in ("adaptive", "clipped_gossip")
     return bool(run["algorithm"] == "distillation" and run["consensus"] == "gradient" and is_affected)
+
+
+def _has_registered_inputs(run: Mapping[str, Any]) -> bool:
+    """Return whether a user's function made the data, the partition or the graph, and not a file or an object."""
+    registries = {"dataset": DATASETS, "partition": PARTITIONS, "topology": TOPOLOGIES}
+    names = {run[setting].partition(":")[0]: registry for setting, registry in registries.items()}
+    return any(name.isidentifier() and name not in {*names[name].own, *run["sources"]} for name in names)
 
 
 def _with_revisions(runs: Runs, *revisions: int) -> Runs:
@@ -292,6 +301,11 @@ _CORRECTIONS[9] = [
         "if its devices have more than two neighbours, the estimates of distillation could explode under a robust "
         "aggregation rule or your own mixer",
     ),
+    (
+        lambda runs: len(runs) > 1 and any(map(_has_registered_inputs, runs)),
+        "if its dataset, partition, topology or model uses a global random generator, as after np.random.seed, runs "
+        "that were built at the same time disturbed each other's random numbers",
+    ),
 ]
 
 
@@ -382,7 +396,8 @@ def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
             defaults
             | upgrade_flags(config.get("flags", {}))
             | {"has_code": bool(config.get("include") or config.get("objects")), "revision": config.get("revision")}
-            | {"backend": config.get("backend"), "accelerators": len(config.get("accelerators", ()))},
+            | {"backend": config.get("backend"), "accelerators": len(config.get("accelerators", ()))}
+            | {"sources": [*config.get("data", {}).get("files", ()), *re.findall(r"\w+", config.get("objects", ""))]},
         )
         for config in configs
     ]

@@ -88,3 +88,18 @@ def test_a_sweep_describes_its_graph_and_no_unused_reference_set(capsys):
     assert "to distribute" not in printed
     (devices,) = Path("sweep").glob("cells/*/devices.csv")
     assert pd.read_csv(devices)["node"].tolist() == ["“=1+1”", "n9", "n10", "n11"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "runs", "warns"),
+    [
+        ({}, 2, True),
+        ({}, 1, False),
+        ({"revision": 9}, 2, False),
+        ({"objects": "clients:3f2a"}, 2, False),
+        ({"data": {"files": {"clients": "3f2a"}}}, 2, False),
+    ],
+)
+def test_an_earlier_sweep_on_a_registered_dataset_warns_of_global_generators(changes, runs, warns):
+    config = {"revision": 8, "defaults_of": "0.8", "flags": {"dataset": "clients"}} | changes
+    assert any("np.random.seed" in text for text in describe_corrections("runs", [config] * runs)) == warns
