@@ -389,3 +389,10 @@ def test_a_study_and_its_folder_give_geometric_means_and_slopes(tmp_path):
         assert float(re.search(rb"/MediaBox \[ 0 0 ([\d.]+)", path.read_bytes())[1]) <= 6.75 * 72
     with pytest.raises(InputError, match="cannot share a figure"):
         ddjax.plot(study, GRAPHS)
+
+
+def test_a_curve_that_is_horizontal_in_a_later_panel_keeps_its_marker_in_the_legend():
+    table = tabulate(algorithm=["dsgd", "gossip"], devices=[4, 8])
+    table.loc[table.eval("algorithm == 'gossip' and devices == 8"), "bytes_sent_total"] = 0
+    figure = ddjax.plot(table, x="traffic", col="devices")
+    assert all(handle.get_marker() for handle in figure.legends[0].legend_handles)

@@ -310,7 +310,13 @@ def _label_lines(panels: Sequence[Panel], drawn: Sequence[Sequence[Line2D]], inc
 
 
 def _list_entries(grid: Sequence[Axes]) -> dict[str, Artist]:
-    return {str(artist.get_label()): artist for axes in grid for artist in axes.get_legend_handles_labels()[0]}
+    """Return label → artist; a curve that is a horizontal line in one panel keeps the marker of its other panels."""
+    entries: dict[str, Artist] = {}
+    for artist in (artist for axes in grid for artist in axes.get_legend_handles_labels()[0]):
+        label = str(artist.get_label())
+        if label not in entries or (isinstance(artist, Line2D) and artist.get_marker()):
+            entries[label] = artist
+    return entries
 
 
 def _replace_legend(fig: Figure, key: str = "") -> Any:
