@@ -127,7 +127,7 @@ def read_tables(
     lengths = np.array([len(columns["seconds_train"]) for columns in metrics], int)
     joined = _join_metrics(metrics, lengths)
     if "spectral_gap" in flags:  # a user's setting may be older than this column
-        joined.drop(columns="spectral_gap", errors="ignore", inplace=True)
+        joined = joined.drop(columns="spectral_gap", errors="ignore")
     results = Results(flags, joined, np.arange(len(runs)).repeat(lengths))
     varied = [name for name in flags.columns[2:] if len({run.get(name) for run in plan.values()} - {None}) > 1]
     times = pd.concat([pd.DataFrame(timings, columns=_TIMES), flags[varied]], axis=1)

@@ -526,7 +526,7 @@ def test_the_page_in_a_browser(reported, browser):
     for curve, mean in ((1, 0.91), (3, 0.71)):
         text = hover(browser, marker(browser, "accuracy_vs_devices", curve, 1))
 
-        assert text == f"{titles[curve]}\ndevices: 8\nmean test accuracy: {100 * mean:.1f} ± 2 %"
+        assert text == f"{titles[curve]}\ndevices: 8\nmean test accuracy: {100 * mean:.1f} ± 5 %"  # 4.30 × 2 / √3
     place = marker(browser, "accuracy_vs_rounds-devices=16", 0, 2)
     assert hover(browser, place).startswith("Local training\nround: 20\n")
 

@@ -58,13 +58,17 @@ def test_each_exchange_has_the_defaults_of_its_quantity():
     decisions, parameters = message_lines(built, 64)
     assert "compressed by top_k:0.1;" in decisions
     assert "compressed by top_k:0.01;" in parameters
+    values = built.simulation.hyperparameters
+    step, parameter_step = (float(mixer["choco_step_size"]) for mixer in (values, values["parameter_mixer"]))
+    # Top-k keeps δ = 1 − (1 − k/P)³ of a uniform message. A ring gets 4δ/3, and a quarter more for a tiny k.
+    assert (step, parameter_step) == pytest.approx((4 / 3 * 0.271, 5 / 3 * 0.0297), rel=0.1)
     by_hand = ddjax.distillation(
         built.population,
-        ddjax.choco(compressor("top_k:0.1"), 0.4),
+        ddjax.choco(compressor("top_k:0.1"), step),
         reference_batch_size=64,
         consensus="tracking",
         parameters_every=2,
-        parameter_mixer=ddjax.choco(compressor("top_k:0.01"), 0.04),
+        parameter_mixer=ddjax.choco(compressor("top_k:0.01"), parameter_step),
     )
     found = []
     for simulation in (built.simulation, ddjax.Simulation(by_hand, built.problem)):
