@@ -12,9 +12,12 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 import ddjax
 from ddjax.experiments.options.titles import algorithm_title
+from ddjax.reports.study import Study
 from ddjax.sweeps.statistics import confidence_interval, total_traffic_bytes
 
 DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")
@@ -51,6 +54,11 @@ def run_sweep(flagfile: str, *flags: str, name: str = "") -> pd.DataFrame:
     if (results.status != "done").any():
         sys.exit(f"runs of {flagfile} with the selected settings did not finish; see {folder / 'failures.csv'}")
     return results.assign(MB=total_traffic_bytes(results) / 1e6)
+
+
+def run_study(name: str) -> Study:
+    """Run a published study, or read it if it has finished before."""
+    return ddjax.convergence(flagfile=f"convergence_{name}", output_dir=RUNS / f"convergence_{name}")
 
 
 def name_rows(results: pd.DataFrame) -> pd.DataFrame:
@@ -103,3 +111,20 @@ def write_table(name: str, head: Sequence[str], rows: Iterable[Sequence[str]], f
     if count != 1:
         sys.exit(f"{page} has no table after <!-- {name} --> for these results:\n\n{table}")
     page.write_text(text, "utf-8")
+
+
+def make_panels(height: float) -> tuple[Figure, Sequence[Axes]]:
+    """Make a figure of a page's width, with two panels that share their y axis; `height` is in inches."""
+    figure = Figure(figsize=(6.75, height), layout="constrained")
+    return figure, figure.subplots(1, 2, sharey=True)
+
+
+def merge_legends(figure: Figure) -> None:
+    """Replace the legends of the panels by one below them, and label only the left y axis."""
+    entries = {}
+    for axis in figure.axes:
+        axis.get_legend().remove()
+        axis.label_outer()
+        for handle, label in zip(*axis.get_legend_handles_labels(), strict=True):
+            entries.setdefault(" ".join(label.split()), handle)
+    figure.legend(entries.values(), entries, loc="outside lower center", ncols=3, frameon=False, handlelength=3)

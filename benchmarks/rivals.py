@@ -1,21 +1,23 @@
 """The table and the figure that compare the paper's algorithm with its rivals, on 8 to 512 devices."""
 
 import pandas as pd
-from common import DOCS, final_by_seed, format_against, format_megabytes, name_rows, run_sweep, write_table
+from common import (
+    final_by_seed,
+    format_against,
+    format_megabytes,
+    make_panels,
+    merge_legends,
+    name_rows,
+    run_sweep,
+    write_table,
+)
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
-from ddjax.experiments.figures.figure_style import COLORS, Axes, Figure, default_style
-from ddjax.sweeps.statistics import confidence_interval
+import ddjax
 
 CURVE_DEVICES = 32
 CURVE_RATES = {0.05: ":", 0.6: "--"}  # learning rate → dashes
-
-
-def draw_points(axis: Axes, runs: pd.DataFrame, x: str, by: str, **style: object) -> None:
-    """Draw the final accuracy against the column `x`, with a point and its 95 % interval for each value of `by`."""
-    positions = final_by_seed(runs.assign(x=runs[x]), "x", by).mean()
-    mean, half = confidence_interval(final_by_seed(runs, by=by).to_numpy())
-    axis.plot(positions, mean, markersize=5, linewidth=1.2, **style)
-    axis.vlines(positions, mean - half, mean + half, color=style["color"], alpha=0.4, linewidth=1)
 
 
 def sweep_thresholds() -> pd.DataFrame:
@@ -25,34 +27,32 @@ def sweep_thresholds() -> pd.DataFrame:
     return run_sweep("rivals", *flags, "--select_per=divergence_threshold,learning_rate", name="thresholds")
 
 
-def draw_rivals(results: pd.DataFrame, thresholds: pd.DataFrame) -> Figure:
+def draw_thresholds(axis: Axes, like: str) -> None:
+    """Add a curve over the thresholds for each learning rate, in the colour of the curve with the label `like`."""
+    (color,) = (line.get_color() for line in axis.lines if line.get_label() == like)
+    for rate, runs in sweep_thresholds().groupby("learning_rate"):
+        traffic = final_by_seed(runs, "MB", "divergence_threshold").mean() / CURVE_DEVICES
+        accuracy = final_by_seed(runs, by="divergence_threshold").mean()
+        label = f"{like}, rate {rate}"
+        axis.plot(traffic, accuracy, color=color, linestyle=CURVE_RATES[rate], marker=".", label=label)
+
+
+def draw_rivals() -> Figure:
     """Draw the accuracy against the number of devices, and against the traffic."""
-    figure = Figure(figsize=(8, 4.3), layout="constrained")
-    sizes, traffic = figure.subplots(1, 2, sharey=True)
-    groups = results[results.algorithm != "local"].groupby("row", sort=False)
-    for (title, runs), color, marker in zip(groups, [*COLORS[:7], "gray"], "os^Dv<XP", strict=True):
-        look = {"color": color, "marker": marker}
-        dashes = "-" if "distillation" in title.lower() else "--"
-        draw_points(sizes, runs, "devices", "devices", label=title, linestyle=dashes, **look)
-        if title != "Dynamic averaging":
-            draw_points(traffic, runs[runs.devices == CURVE_DEVICES], "MB", "devices", **look)
-            continue
-        for rate, curve in thresholds.groupby("learning_rate"):
-            line = {"linestyle": CURVE_RATES[rate], "label": f"learning rate {rate}"}
-            draw_points(traffic, curve, "MB", "divergence_threshold", **line, **look)
-    sizes.set(xscale="log", xlabel="number of devices", ylabel="mean test accuracy", xticks=results.devices.unique())
-    traffic.set(xscale="log", xlabel=f"total MB of {CURVE_DEVICES} devices")
-    traffic.legend(title="Dynamic averaging", loc="lower right", frameon=False)
-    for axis in sizes, traffic:
-        axis.xaxis.set_major_formatter("{x:,g}")
-        axis.minorticks_off()
-        axis.grid(alpha=0.3)
-    figure.legend(handles=[*sizes.lines], loc="outside lower center", ncols=3, frameon=False)
+    results = run_sweep("rivals").query("algorithm != 'local' and round == rounds")
+    figure, (sizes, traffic) = make_panels(height=3.4)
+    ddjax.plot(results, x="devices", ax=sizes, palette={"gossip": "gray"})
+    ddjax.plot(results, x="traffic", ax=traffic, palette={"gossip": "gray"}, where={"devices": CURVE_DEVICES})
+    draw_thresholds(traffic, "Dynamic averaging")
+    for line in (*sizes.lines, *traffic.lines):
+        if "fresh" in line.get_label():  # single points have no dashes that tell the two rules apart
+            line.set_markerfacecolor("white")
+    merge_legends(figure)
     return figure
 
 
 def rivals() -> None:
-    """Tabulate and draw the tuned sweep, with the differences from D-SGD."""
+    """Tabulate the tuned sweep, with the differences from D-SGD."""
     results = name_rows(run_sweep("rivals"))
     sizes = {str(devices): final_by_seed(runs, by="row") for devices, runs in results.groupby("devices")}
     traffic = final_by_seed(results.query("devices == 512"), "MB", "row").mean()
@@ -61,5 +61,3 @@ def rivals() -> None:
         for row in results.row.unique()
     ]
     write_table("rivals", ["devices", *sizes, "MB with 512"], rows)
-    with default_style():
-        draw_rivals(results, sweep_thresholds()).savefig(DOCS / "rivals.png", dpi=150)

@@ -33,7 +33,7 @@ def main(argv: list[str]) -> None:
         raise flags.Error(f"unexpected argument {argv[1]!r}; write flags as --name=value")
     results = ddjax.sweep(
         algorithm=["local", "distillation", "dsgd"],  # the sweep runs the Cartesian product of all lists
-        recommended=True,  # for distillation, this selects the consensus rule `tracking`
+        recommended=True,  # for distillation, this selects the consensus rule `fresh_tracking`
         devices=[int(count) for count in DEVICES.value],
         dataset=DATASET.value or generate_data(),
         examples_per_device=50,

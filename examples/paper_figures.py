@@ -48,12 +48,13 @@ def draw_traffic() -> Any:
     """Show how many bytes each algorithm sends until the devices reach a target accuracy."""
     grid = [
         {"algorithm": ["distillation", "gossip"], "topology": "random_regular:4"},
-        {"algorithm": "choco", "topology": "random_regular:4", "compressor": "sign", "choco_step_size": 0.5},
+        {"algorithm": "choco", "topology": "random_regular:4", "compressor": "sign"},
         {"algorithm": "fedavg", "participation": 0.25},
         {"algorithm": "dynamic_averaging"},
     ]
     results = sweep("traffic", grid=grid, eval_every=max(1, ROUNDS.value // 80))
-    return ddjax.report(results, target_accuracy=TARGET.value, spread="ci").figure("bytes_to_target_vs_curves")
+    report = ddjax.report(results, target_accuracy=TARGET.value, spread="ci")
+    return report.figure("bytes_to_target_vs_curves", palette={"gossip": "gray"})
 
 
 def draw_reference_size() -> Any:
