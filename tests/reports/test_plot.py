@@ -396,3 +396,9 @@ def test_a_curve_that_is_horizontal_in_a_later_panel_keeps_its_marker_in_the_leg
     table.loc[table.eval("algorithm == 'gossip' and devices == 8"), "bytes_sent_total"] = 0
     figure = ddjax.plot(table, x="traffic", col="devices")
     assert all(handle.get_marker() for handle in figure.legends[0].legend_handles)
+
+
+def test_a_pdf_adds_nothing_to_the_log_of_an_absl_script(caplog, tmp_path):
+    caplog.set_level("INFO")
+    ddjax.plot(GRAPHS, x="devices").savefig(tmp_path / "figure.pdf")
+    assert not caplog.records

@@ -232,14 +232,14 @@ def _extend_collective_timeout() -> Iterator[None]:
     that never joins the operation. XLA reads its flags only once. They must not stay in the environment, because the
     XLA of another library, such as TensorFlow, aborts the process if it does not know one of them.
     """
-    given = os.environ.get("XLA_FLAGS")
-    missing = [name for name in _COLLECTIVE_TIMEOUTS if name not in (given or "") and _has_flag(name)]
-    os.environ["XLA_FLAGS"] = " ".join([given or "", *(f"--{name}=3600" for name in missing)]).strip()
+    users_flags = os.environ.get("XLA_FLAGS", "")
+    missing = [name for name in _COLLECTIVE_TIMEOUTS if name not in users_flags and _has_flag(name)]
+    os.environ["XLA_FLAGS"] = " ".join([users_flags, *(f"--{name}=3600" for name in missing)]).strip()
     yield
-    if given is None:
-        del os.environ["XLA_FLAGS"]
+    if users_flags:
+        os.environ["XLA_FLAGS"] = users_flags
     else:
-        os.environ["XLA_FLAGS"] = given
+        del os.environ["XLA_FLAGS"]
 
 
 def _has_flag(name: str) -> bool:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.backend.muting import mute
 from ddjax.errors import InputError
 from ddjax.experiments.figures.figure_style import COLORS, Artist, Axes, Figure, Line2D, default_style, transforms
 from ddjax.experiments.figures.looks import Look
@@ -87,7 +88,7 @@ class PaperFigure(Figure):
 
     def savefig(self, *arguments: Any, **options: Any) -> None:
         """Write the figure as `Figure.savefig` does."""
-        with default_style(_RC):
+        with default_style(_RC), mute("logging"):  # in an absl script, fontTools would log 100 lines for each PDF
             super().savefig(*arguments, **options)
 
     def legend(self, *arguments: Any, **options: Any) -> Any:
