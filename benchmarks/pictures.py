@@ -88,7 +88,7 @@ def federated_tutorial() -> None:
     latex = read_blocks(page, "text")[0].replace(r"\input{table", r"\newpage\null\newpage\input{table")
     Path("article.tex").write_text(ARTICLE.replace("RESULTS", latex), "utf-8")
     subprocess.run(["pdflatex", "-interaction=batchmode", "article"], check=True)
-    crop = ["-r", "130", "-f", "2", "-l", "2", "-x", "90", "-W", "925", "-y", "100", "-H", "630"]
+    crop = ["-r", "130", "-f", "2", "-l", "2", "-x", "90", "-W", "925", "-y", "100", "-H", "700"]
     subprocess.run(["pdftoppm", "-png", "-singlefile", *crop, "article.pdf", DOCS / "tutorial"], check=True)
 
 
