@@ -35,6 +35,8 @@ gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is
 host.release_freed_memory = lambda: None  # the next test needs the memory again
 with execution._extend_collective_timeout():
     jax.devices()  # start JAX with one device, whichever test comes first; a command would start one per core
+    _XLA_FLAGS = os.environ.get("XLA_FLAGS", "")
+os.environ["XLA_FLAGS"] = _XLA_FLAGS  # the processes that tests start need these timeouts too
 
 _SHARED = {"deadline": None, "suppress_health_check": list(hypothesis.HealthCheck), "database": None}
 hypothesis.settings.register_profile("ci", max_examples=60, derandomize=True, **_SHARED)

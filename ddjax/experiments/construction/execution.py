@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import functools
 import mmap
 import os
 import re
@@ -242,6 +243,7 @@ def _extend_collective_timeout() -> Iterator[None]:
         del os.environ["XLA_FLAGS"]
 
 
+@functools.cache
 def _has_flag(name: str) -> bool:
     """Return whether the installed XLA knows a flag, by searching its library file for the name.
 

@@ -97,9 +97,12 @@ def _steps_after_robust_mixing(run: Mapping[str, Any]) -> bool:
 
 def _has_registered_inputs(run: Mapping[str, Any]) -> bool:
     """Return whether a user's function made the data, the partition or the graph, and not a file or an object."""
-    registries = {"dataset": DATASETS, "partition": PARTITIONS, "topology": TOPOLOGIES}
-    names = {run[setting].partition(":")[0]: registry for setting, registry in registries.items()}
-    return any(name.isidentifier() and name not in {*names[name].own, *run["sources"]} for name in names)
+    registries: dict[str, Registry] = {"dataset": DATASETS, "partition": PARTITIONS, "topology": TOPOLOGIES}
+    for setting, registry in registries.items():
+        name = run[setting].partition(":")[0]
+        if name.isidentifier() and name not in registry.own and name not in run["sources"]:
+            return True
+    return False
 
 
 def _with_revisions(runs: Runs, *revisions: int) -> Runs:
