@@ -19,7 +19,6 @@ import matplotlib
 from common import DOCS, RUNS, make_panels, merge_legends, run_ddjax, run_study, run_sweep
 from matplotlib.figure import Figure
 from rivals import draw_rivals
-from scaling import draw_scaling
 
 import ddjax
 
@@ -111,7 +110,8 @@ def studies() -> None:
     """Draw the figures of three convergence studies."""
     save(run_study("speedup").scaling_figure(width=4.5), "speedup")
     save(run_study("drift").figure("distance_to_optimum", width=4.5), "drift")
-    save(run_study("centralized").figure("distance_to_centralized", width=4.5), "convergence")
+    axes = {"x": "communications", "y": "distance_to_centralized"}  # against rounds, the figure would add fitted rates
+    save(ddjax.plot(run_study("centralized"), **axes, xscale="linear", width=4.5), "convergence")
 
 
 def simulated_time() -> None:
@@ -132,7 +132,8 @@ def rivals() -> None:
 
 def scaling() -> None:
     """Draw the comparison of student distillation with its rivals."""
-    save(draw_scaling(), "scaling")
+    results = run_sweep("scaling_mixed").query("algorithm != 'local'")
+    save(ddjax.plot(results, x="devices", width=5), "scaling")
 
 
 def list_stale_pictures(since: float) -> list[str]:

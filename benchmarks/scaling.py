@@ -1,28 +1,13 @@
-"""The figure and the table of the study from 8 to 1,024 devices."""
+"""The table of the study from 8 to 1,024 devices."""
 
 from common import (
     final_by_seed,
     format_against,
     format_megabytes,
-    make_panels,
-    merge_legends,
     name_rows,
     run_sweep,
     write_table,
 )
-from matplotlib.figure import Figure
-
-import ddjax
-
-
-def draw_scaling() -> Figure:
-    """Draw the accuracy of three architectures, against the number of devices and against the traffic."""
-    results = run_sweep("scaling_mixed").query("algorithm != 'local' and round == rounds")
-    figure, (sizes, traffic) = make_panels(height=3.3)
-    ddjax.plot(results, x="devices", ax=sizes)
-    ddjax.plot(results, x="traffic", ax=traffic, where={"devices": 1024})
-    merge_legends(figure)
-    return figure
 
 
 def scaling_mixed() -> None:
