@@ -101,7 +101,8 @@ def run_benchmark(command_line: CommandLine) -> int:
         execution = Settings(**{name: command_line.values[name] for name in PROCESS_FLAGS})
         rows = _run_jobs(measurement_jobs(settings, execution, workloads), tables.MEASURED, output, settings.include)
         legend = tables.MEASURED_LEGEND
-    print("", *dict.fromkeys(line for row in rows for line in tables.describe_row(row)), "", legend, sep="\n")
+    remarks = dict.fromkeys("\n".join(tables.describe_row(row)) for row in rows)
+    print("", *remarks, "", legend, sep="\n")
     print(f"results written to {output}")
     if settings.save:
         write_atomically(save_path, json.dumps(rows, indent=2) + "\n")

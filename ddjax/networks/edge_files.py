@@ -4,7 +4,6 @@ NetworkX is slow to load, so other modules import this module only where they ne
 """
 
 import csv
-import itertools
 import re
 from typing import NamedTuple
 
@@ -18,11 +17,9 @@ OTHER_FORMATS = "for another format, build a NetworkX graph from the file, and p
 # Python refuses to parse thousands of digits. NetworkX writes `{}` after a link without data.
 _LINK = re.compile(r"\s*([0-9]{1,30})(?:\s*[,;]\s*|\s+)([0-9]{1,30})[\s,;]*(?:\{\}\s*)?(?:[#%].*)?")
 _EXTRA_COLUMNS = re.compile(r"\s*[0-9.e+]+[\s,;]+[0-9.e+]+[\s,;]+[^\s,;]")
-_BLANK_OR_COMMENT = re.compile(r"""[\s,;"]*(?:(?!#N/A|#[A-Z/0]+!)[#%].*)?""")  # but no error of a spreadsheet
+BLANK_OR_COMMENT = re.compile(r"""[\s,;"]*(?:(?!#N/A|#[A-Z/0]+!)[#%].*)?""")  # but no error of a spreadsheet
 _NUMBER = re.compile(r"[0-9]{1,30}")
 _NAME = re.compile(r"[^{}<>\[\]\0]{1,200}")
-_WEIGHT = re.compile(r"[-+−]?[0-9]*[.,]?[0-9]+([eE][-+]?[0-9]+)?")
-_ATTRIBUTES = re.compile(r"""[\s,;](\{\}|\{['"].*\})\s*$""")  # as NetworkX writes them
 
 Node = int | str
 Lines = list[tuple[int, str]]  # with their numbers
@@ -87,46 +84,6 @@ def lists_neighbours(path: str, text: str) -> bool:
     return _parse_adjacency_list(path, [*enumerate(text.split("\n"), 1)], 0) is not None
 
 
-def drop_further_columns(text: str) -> tuple[str, bool]:
-    """Keep only the two nodes in each line of an edge list; also return whether the links had weights.
-
-    After its nodes, a link may have a weight and a time, or the attributes of NetworkX. Below a header that names the
-    source and the target, it may have any columns. A text in which some line has only two columns stays unchanged.
-    """
-    lines = text.split("\n")
-    source = None  # the position of its column, if there is a header
-    has_weights = False
-    for number, line in enumerate(lines):
-        if _BLANK_OR_COMMENT.fullmatch(line):
-            continue
-        bare_line = _ATTRIBUTES.sub("", line)
-        row = _split_fields(bare_line)
-        if bare_line != line:
-            lines[number] = bare_line
-            has_weights = has_weights or "weight" in line
-        elif len(row) == 2:
-            return text, False
-        elif source is not None:
-            lines[number] = "\t".join(map(str, row[source : source + 2]))
-        elif (source := _find_source_column(row)) is not None:
-            lines[number] = ""
-            has_weights = "weight" in line.lower()
-        elif len(row) in (3, 4) and all(_WEIGHT.fullmatch(str(field)) for field in row[2:]):
-            lines[number] = "\t".join(map(str, row[:2]))
-            has_weights = True
-    return "\n".join(lines), has_weights
-
-
-def _find_source_column(row: list[Node]) -> int | None:
-    """Return the position of the source in a header; `None` if the row is none."""
-    names = [str(name).lower() for name in row]
-    for position, pair in enumerate(itertools.pairwise(names)):
-        if pair in (("source", "target"), ("from", "to")):
-            return position
-    has_index_column = len(names) > 2 and not names[0]
-    return 1 if has_index_column else None
-
-
 def _interpret_first_link(graph: nx.Graph, content: _Content, devices: int) -> list[tuple[Node, Node]]:
     """Return the links without a header that counts the nodes and the links; record any doubt in `graph`."""
     (nodes, count), *remainder = content.links
@@ -149,8 +106,8 @@ def _interpret_first_link(graph: nx.Graph, content: _Content, devices: int) -> l
 
 def _parse_links(path: str, lines: Lines) -> _Content:
     """Parse one link per line; if most nodes are numbers, all must be, so that a typing error makes no new node."""
-    lines = [(number, line) for number, line in lines if not _BLANK_OR_COMMENT.fullmatch(line)]
-    rows = [_split_fields(line) for _, line in lines]
+    lines = [(number, line) for number, line in lines if not BLANK_OR_COMMENT.fullmatch(line)]
+    rows = [split_fields(line) for _, line in lines]
     titles = 0
     if rows and len(rows[-1]) == 2:
         titles = next(n for n, row in enumerate(rows) if len(row) == 2 or not HEADER.match(lines[n][1]))
@@ -171,7 +128,8 @@ def _parse_links(path: str, lines: Lines) -> _Content:
     return _Content(links, (), announces, notes)
 
 
-def _split_fields(line: str) -> list[Node]:
+def split_fields(line: str) -> list[Node]:
+    """Split a line at its tabs, semicolons, commas or spaces; whole numbers become integers."""
     if link := _LINK.fullmatch(line):
         return [int(link[1]), int(link[2])]
     line = re.split(r"\s[#%]", line, maxsplit=1)[0].strip().removesuffix("{}").rstrip(" \t,;")
@@ -204,7 +162,8 @@ def _explain_line(place: str, line: str) -> InputError:
     if _EXTRA_COLUMNS.match(line):
         return InputError(
             f"{place}: expected only two nodes, got {quotation}; remove the further columns; --topology=graph:FILE "
-            "reads an adjacency matrix or links that all have weights, and --topology=matrix:FILE mixing weights"
+            "reads an adjacency matrix, or any columns below a header with the names source and target, and "
+            "--topology=matrix:FILE reads mixing weights"
         )
     return InputError(f"{place}: expected two nodes (whole numbers from 0, or names), got {quotation}; {OTHER_FORMATS}")
 

@@ -14,8 +14,9 @@ import scipy.io
 import scipy.sparse
 
 from ddjax.errors import InputError
-from ddjax.networks.edge_files import OTHER_FORMATS, drop_further_columns, lists_neighbours, parse_edges
-from ddjax.networks.matrix_files import is_dense_matrix, parse_labelled_matrix, read_matrices
+from ddjax.networks.edge_files import OTHER_FORMATS, lists_neighbours, parse_edges
+from ddjax.networks.edge_tables import drop_further_columns, has_edge_header
+from ddjax.networks.matrix_files import HEADER, is_dense_matrix, parse_labelled_matrix, read_matrices
 from ddjax.networks.numbering import add_note
 from ddjax.networks.weights import has_one_way_links
 from ddjax.text_files import read_text
@@ -23,11 +24,13 @@ from ddjax.text_files import read_text
 _MOST_BYTES = 250 * 10**6
 _MOST_NODES = 10**6  # that a header may announce
 _GML_START = r"(?m)^[ \t]*graph\s*\["
+_MARKET_BANNER = r"(?i)\A\s*%%? ?MatrixMarket"  # many published files have only one percent sign
 _IGNORED_WEIGHTS = "the weights of the edges are not used; --mixing_weights determines the matrix"
 # What the first lines of KONECT, SNAP and Gephi say about a list of links.
 _DECLARATIONS = {
     "bipartite": r"\A\s*%\s*bip\b",
-    "directed": r"\A\s*%\s*asym\b|^#\s*directed graph\b|\A\W*source\W+target\W.*\btype\b.*\n.*\bdirected\b",
+    "directed": r"\A\s*%\s*asym\b|^#\s*directed graph\b|\A(?=.*\bsource\b).*\btype\b.*\n.*\bdirected\b",
+    "undirected": r"\A\s*%\s*sym\b",
 }
 
 
@@ -35,7 +38,7 @@ def read_graph(path: str, devices: int) -> nx.Graph:
     """Read GML, GraphML, Pajek, Matrix Market, an adjacency matrix or an edge list.
 
     The content determines the format. `devices` is as in `parse_edges`. The graph of an edge list has the attribute
-    `declared`, which is `bipartite` or `directed` if its file says so; it is undirected unless it is declared directed.
+    `declared`, which is a key of `_DECLARATIONS` or empty; the graph is directed only if its file declares that.
 
     Raises:
       InputError: the file is missing, too large, malformed or in another format.
@@ -50,10 +53,13 @@ def read_graph(path: str, devices: int) -> nx.Graph:
     if labelled := parse_labelled_matrix(path, text):
         names, matrix = labelled
         return _simplify(nx.relabel_nodes(_from_adjacency_matrix(matrix, first=0), dict(enumerate(names))))
-    if is_dense_matrix(text):
-        return _simplify(_read_adjacency_matrix(path))
     declared = _find_declaration(text)
-    links, has_weights = drop_further_columns(text)
+    if is_dense_matrix(text) and not (declared or has_edge_header(text)):
+        graph = _simplify(_read_adjacency_matrix(path))
+        if HEADER.match(text):
+            add_note(graph, "the rows have no names, so the devices follow their order, and the header is not used")
+        return graph
+    links, has_weights = drop_further_columns(path, text)
     graph = parse_edges(path, links, devices, directed=declared == "directed")
     if has_weights:
         add_note(graph, _IGNORED_WEIGHTS)
@@ -166,7 +172,7 @@ def _parse_graphml(text: str) -> nx.Graph:
 
 
 def _parse_matrix_market(text: str) -> nx.Graph:
-    content = f"%%{text.strip().lstrip('%')}\n".encode()  # many published files have only one percent sign
+    content = re.sub(_MARKET_BANNER, "%%MatrixMarket", f"{text.strip()}\n").encode()
     rows, columns, entries, *_ = scipy.io.mminfo(io.BytesIO(content))
     if rows != columns:
         raise ValueError(f"an adjacency matrix must be square, but this one has {rows} rows and {columns} columns")
@@ -232,7 +238,7 @@ class _Format(NamedTuple):
 
 
 _FORMATS = (
-    _Format("Matrix Market", r"\A\s*%%?MatrixMarket", _parse_matrix_market),
+    _Format("Matrix Market", _MARKET_BANNER, _parse_matrix_market),
     _Format("GraphML", r"<graphml[\s>]", _parse_graphml),
     _Format("Pajek", r"(?im)^[ \t]*\*vertices[ \t]+\d", _parse_pajek),
     _Format("GML", _GML_START, _parse_gml),

@@ -84,7 +84,7 @@ def parse_labelled_matrix(path: str, text: str) -> tuple[list[str], np.ndarray] 
         raise InputError(f"{path} has a column {missing[0]!r}, but no such row; rows and columns need the same names")
     matrix = [_parse_numbers(";".join(rows[name])) for name in columns]
     if wrong := [name for name, row in zip(columns, matrix, strict=True) if len(row) != size]:
-        raise InputError(f"{path}: the row {wrong[0]!r} needs {size} numbers; write 0 where there is no link")
+        raise InputError(f"{path}: the row {wrong[0]!r} needs {size} numbers; write 1 for a link, and otherwise 0")
     return columns, np.array(matrix)
 
 

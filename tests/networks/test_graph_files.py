@@ -230,6 +230,10 @@ GRAPH_FILES = {
         "% sym positive\n% 17 12 12\n" + "".join(f"{i + 1} {j + 1} 3 1247658439\n" for i, j in LOLLIPOP.edges)
     ),
     "names_of_gephi.csv": lambda path: edge_table(NAMED, Type="Undirected", Label="a, b").to_csv(path, index=False),
+    "index.tsv": lambda path: nx.to_pandas_edgelist(LOLLIPOP).to_csv(path, sep="\t"),
+    "weights_as_in_r.txt": lambda path: nx.to_pandas_edgelist(WEIGHTED).to_csv(path, sep=" ", index_label=False),
+    "weights_in_the_middle.csv": lambda path: edge_table(WEIGHTED).iloc[:, [0, 2, 1]].to_csv(path, index=False),
+    "weights_below_a_title.csv": lambda path: Path(path).write_text(f"My links\n{edge_table(WEIGHTED).to_csv()}"),
     "index.csv": lambda path: pd.DataFrame([*LOLLIPOP.edges]).to_csv(path),
     "one_percent.mtx": lambda path: write(path, LOLLIPOP.edges, 1, f"{ONE_PERCENT}12 12 17\n"),
     "names_in_table.csv": lambda path: nx.to_pandas_adjacency(NAMED).to_csv(path),
@@ -259,11 +263,21 @@ def test_the_arcs_of_a_file_point_from_sender_to_receiver():
         np.testing.assert_allclose(matrix.T, [[1 / 2, 1 / 2, 0], [0, 1 / 2, 1 / 2], [1 / 3, 1 / 3, 1 / 3]])
 
 
+@pytest.mark.usefixtures("in_folder")
+@pytest.mark.parametrize("devices", [3, 4, 5, 6])
+def test_a_small_table_of_links_is_no_adjacency_matrix(devices):
+    ring = nx.cycle_graph(devices)
+    edge_table(ring, Weight=0.5).to_csv("ring.csv")
+    Path("ring.txt").write_text("% sym positive\n" + "".join(f"{i} {j} 1 99\n" for i, j in ring.edges))
+    for name in "ring.csv", "ring.txt":
+        np.testing.assert_allclose(load(f"graph:{name}").matrices[0].toarray(), metropolis(nx.to_numpy_array(ring)))
+
+
 ARCS = [(0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2), (2, 0), (4, 1), (1, 3)]
 DECLARED = {
     "KONECT": lambda: write("arcs", ARCS, 1, "% asym unweighted\n"),
     "SNAP": lambda: write("arcs", ARCS, 0, "# Directed graph (each unordered pair of nodes is saved once): a.txt\n"),
-    "Gephi": lambda: edge_table(nx.DiGraph(ARCS), Type="Directed").to_csv("arcs", index=False),
+    "Gephi": lambda: edge_table(nx.DiGraph(ARCS), Type="Directed").to_csv("arcs", index_label="Id"),
 }
 
 
@@ -378,7 +392,8 @@ REFUSED = {
     "is bipartite": "% bip unweighted\n% 4 2 2\n1 1\n1 2\n2 1\n2 2\n",
     "a column 'c', but no such row": ",a,b,c\na,0,1,1\nb,1,0,1\nd,1,1,0\n",
     "the row 'b' needs 3 numbers": ",a,b,c\na,0,1,1\nb,1,-,1\nc,1,1,0\n",
-    "expected only two nodes, got '0 0 1'": "from to\n" + "".join(f"{n} {n} {n + 1}\n" for n in range(9)),
+    "may hold nodes, or the numbers of the rows": pd.DataFrame([*LOLLIPOP.edges]).to_csv(header=False),
+    "expected only two nodes, got '0 1 3'": "from to\n" + "".join(f"{i} {j} 3\n" for i, j in LOLLIPOP.edges),
 }
 
 
