@@ -41,7 +41,7 @@ def drop_further_columns(path: str, text: str) -> tuple[str, bool]:
     lines = text.split("\n")
     header = _find_header(lines)
     start = header.line + 1 if header else 0
-    rows = {}
+    rows: dict[int, list[Node]] = {}
     for number, line in enumerate(lines[start:], start):
         is_title = not (header or rows) and HEADER.match(line) and not _is_weighted_link(split_fields(line))
         if is_title or BLANK_OR_COMMENT.fullmatch(line):
