@@ -251,7 +251,7 @@ def test_directed_edges_may_be_numbered_from_1(tmp_path):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"0 1\n1 2 {'weight': 0.5}\n", ":2: expected only two nodes, got .*matrix:FILE mixing weights"),
+        (b"0 1\n1 2 {'weight': 0.5}\n", ":2: expected only two nodes, got .*matrix:FILE reads mixing weights"),
         (b"0 1 0.5\n", ":1: expected only two nodes, got '0 1 0.5'; remove the further columns"),
         (b"0 1\n\n1 2\n2 3\n3 9\n", "has 5 nodes, but there are 4 devices; set --devices=5"),
         (b"0 1\n1 -2\n", ":2: expected two nodes .* got '1 -2'"),

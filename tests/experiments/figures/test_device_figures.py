@@ -220,8 +220,9 @@ def test_rounds_that_are_shown():
 
 def test_curves_differ_in_colour_and_also_without_it(tmp_path):
     names = [*dict.fromkeys(["fedavg", "fedprox", "scaffold", "fednova", "fedavgm", "local", "mine", *ALGORITHMS])]
-    looks = choose_looks([(name, "") for name in names])
-    assert len({(look.marker, look.dashes) for look in looks[:56]}) == 56
+    for chosen in names[:56], names[-56:]:
+        looks = choose_looks([(name, "") for name in chosen])
+        assert len({(look.marker, look.dashes) for look in looks}) == 56
     for count in range(1, len(COLORS) + 1):
         assert len({look.color for look in choose_looks([(name, "") for name in names[:count]])}) == count
     _, whole, _ = summed_up(make_sweep(tmp_path / "whole"))
