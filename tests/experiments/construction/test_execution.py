@@ -123,12 +123,14 @@ def test_a_given_timeout_stays_and_unknown_flags_are_left_out(monkeypatch):
 
 TIMEOUTS = """
 import os
+import sys
 from jax.extend.backend import get_compile_options
 from ddjax.experiments import Settings
 from ddjax.experiments.construction.execution import configure_jax
 
 os.environ.pop("XLA_FLAGS")
-configure_jax(Settings(), own_process=False)
+if "configured" in sys.argv:
+    configure_jax(Settings(), own_process=False)
 options = get_compile_options(1, 1).SerializeAsString()
 print(os.environ.get("XLA_FLAGS"), options.count(bytes([128 + 3600 % 128, 3600 // 128])))  # 3,600 as a varint
 """
@@ -136,8 +138,10 @@ print(os.environ.get("XLA_FLAGS"), options.count(bytes([128 + 3600 % 128, 3600 /
 
 @pytest.mark.slow
 def test_cores_wait_an_hour_for_each_other_but_the_environment_keeps_no_flag(launch):
-    output, errors = launch([sys.executable, "-c", TIMEOUTS]).communicate()
-    assert output.split() == ["None", "3"], errors
+    plain, configured = (launch([sys.executable, "-c", TIMEOUTS, mode]) for mode in ("plain", "configured"))
+    by_default = int(plain.communicate()[0].split()[1])  # in JAX 0.10, another option has the default 3,600
+    output, errors = configured.communicate()
+    assert output.split() == ["None", str(by_default + 3)], errors
 
 
 @pytest.mark.parametrize("precision", ["tf32", "bfloat16"])
