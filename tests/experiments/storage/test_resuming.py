@@ -52,6 +52,7 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         *(("e59ce6fb", name, name) for name in ("distillation", "owners")),
         *(("535a9e15", name, name) for name in ("distillation", "tracking", "neighbors", "recommended")),
         *(("535a9e15", name, name) for name in ("asynchronous", "choco", "distillation_choco")),
+        ("66b13f7c", "distillation", "distillation"),
     ],
 )
 def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):
@@ -118,6 +119,18 @@ def test_a_run_with_stored_models_predicts_and_continues_as_in_its_version(tmp_p
     twin = pd.read_csv(unpacked(FOURTH) / f"undisturbed/{name}.csv")
     pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
     assert len(load_run(run, include).predict("iris.csv")) == 150
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["two_arrays", "two_arrays_server"])
+def test_a_rule_with_a_table_and_two_compressed_arrays_continues_unchanged(tmp_path, monkeypatch, capsys, name):
+    run = copied("66b13f7c", f"train/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert call("--resume", f"--output_dir={run}", "--rounds=40", "--include=two_arrays.py") == 0
+    assert "the remaining rounds are corrected" not in capsys.readouterr().err
+    columns = ["round", "loss", "disagreement", "bytes_sent_total"]
+    twin = pd.read_csv(unpacked("66b13f7c") / f"undisturbed/{name}.csv")
+    pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
 
 
 @pytest.mark.slow
