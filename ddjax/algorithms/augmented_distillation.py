@@ -9,6 +9,7 @@ import optax
 
 from ddjax.algorithms.parameter_exchange import merge_traffic, parameter_exchange
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_few_bits
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, round_keys
 from ddjax.learning.polyak import limit_weight
@@ -17,6 +18,7 @@ from ddjax.learning.tasks import average_positions, map_positions
 from ddjax.learning.views import VIEWS, choose_views
 from ddjax.mixing.base import renew_rows
 from ddjax.mixing.checks import check_mixing
+from ddjax.mixing.predictions import adapt_compression
 from ddjax.stacked import fill_missing
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, PyTree, StepInfo, Traffic
 
@@ -102,6 +104,7 @@ def augmented_distillation(
         raise InputError("augmented_distillation does not work with proxies; use distillation")
     task = population.groups[0].learner.task
     exchange = parameter_exchange(population, parameter_mixer or mixer, parameters_every) if parameters_every else None
+    mixer = adapt_compression(mixer, keeps_mean=False)
 
     def compare(outputs: jax.Array, targets: jax.Array) -> jax.Array:
         if task.has_logits:
@@ -196,5 +199,6 @@ ALGORITHMS.add(
         traits={"new_inputs", "teaches_first"},
         title="Augmented distillation",
         recommended={"optimizer": "adam", "learning_rate": 0.0015, "distillation_weight": 5.0, "mixing": "tree"},
+        warnings=(lambda run: warn_of_few_bits(run, 4 if run.resolved.settings.mixing == "tree" else 1),),
     )
 )

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_few_bits
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
 from ddjax.learning.augmentation import augment_reference
@@ -32,6 +33,7 @@ from ddjax.learning.reference_phase import check_reference_batch, draw_reference
 from ddjax.learning.tasks import map_positions
 from ddjax.mixing.base import renew_rows
 from ddjax.mixing.checks import check_mixing
+from ddjax.mixing.predictions import adapt_compression, find_unbiased_compressor, measure_relative_error
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, fill_missing
 from ddjax.theory.convergence import measure_averaging
@@ -43,6 +45,7 @@ _DIVERGENCES = ("squared_euclidean", "kl", "cross_entropy")
 _RELAXATION = 0.5
 # Limit on Polyak's step, relative to that of the initial model, for a disagreement that the model cannot express.
 _LONGEST_STEP = 10.0
+_NEGLIGIBLE_ERROR = 0.005  # relative error of a compressed message; eight bits stay below it
 # Both the gain and the leak of duals that cannot be exact. They then at most double a projection, which is stable.
 _LEAK = 0.03
 
@@ -156,8 +159,6 @@ def dual_distillation(
     if not match_logits:
         omitted.add("duals")
     sends_differences = "copies" in mixer.traits
-    # A model cannot express all of a compression error, and Polyak's step would take that for a low curvature.
-    longest_step = _LONGEST_STEP if match_logits and not sends_differences else 1.0
     if "running" in mixer.needs and not sends_differences:
         raise InputError(
             f"the mixer {mixer.name} needs a running value, but dual_distillation sends new logits in every round; "
@@ -166,6 +167,8 @@ def dual_distillation(
     if any(group.learner.proxy for group in population.groups):
         raise InputError("dual_distillation does not work with proxies; use distillation")
     keeps_mean = "biased" not in mixer.traits and ("linear" in mixer.traits or "compressed" not in mixer.traits)
+    noisy = find_unbiased_compressor(mixer)
+    mixer = adapt_compression(mixer, keeps_mean=True)
 
     def input_shapes(problem: Problem) -> jax.ShapeDtypeStruct:
         return jax.ShapeDtypeStruct((reference_batch_size, *problem.reference.shape[1:]), problem.reference.dtype)
@@ -178,6 +181,14 @@ def dual_distillation(
         x = augment_reference(population, key, x)
         x = add_input_noise(key, x) if sends_differences else x
         return x, jnp.eye(len(x)) if "whitening" in omitted else whitening_matrix(x)
+
+    def limit_step(shape: tuple[int, ...]) -> Any:
+        # A model cannot express all of a compression error, and Polyak's step would take that for a low curvature.
+        if sends_differences or not match_logits:
+            return 1.0
+        if not noisy:
+            return _LONGEST_STEP
+        return jnp.where(measure_relative_error(noisy, shape) > _NEGLIGIBLE_ERROR, 1.0, _LONGEST_STEP)
 
     def init(key: jax.Array, problem: Problem) -> State:
         devices = population.init(key, common="common_start" not in omitted)
@@ -231,14 +242,15 @@ def dual_distillation(
         decay = jnp.where(rate > 0, next_rate / rate, 1.0) * (1 if exact else 1 - _LEAK)
         peak_rate = jnp.maximum(state.peak_rate, rate).astype(state.peak_rate.dtype)
         relaxation = _RELAXATION * (1 if match_logits else jnp.where(peak_rate > 0, rate / peak_rate, 1))
+        least_curvature = state.curvature / limit_step(f.shape[1:])
         weights = jnp.ones((len(f), 1, 1))
         if not match_logits:
             weights = map_positions(learner.task, class_weights, f / temperature, mixed / temperature)
 
         def project(learner: Learner, shared: tuple, carried: tuple, disagreement: jax.Array, weights: jax.Array):
-            (key, x, whitening, initial, relaxation, gain, decay), (device, duals) = shared, carried
+            (key, x, whitening, initial, least, relaxation, gain, decay), (device, duals) = shared, carried
             gradient, curvature = pull_back(learner, key, device.params, x, whitening, disagreement, weights)
-            curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, initial / longest_step)
+            curvature = initial if "polyak_step" in omitted else jnp.maximum(curvature, least)
             step = jax.tree.map(lambda g: relaxation / curvature * g, learner.trained(gradient))
             if duals is not None:
                 gain *= curvature / initial if exact else 1  # the sum stays 0 only with a common step size
@@ -248,7 +260,16 @@ def dual_distillation(
 
         def project_group(number: int) -> tuple[Device, PyTree]:
             group, rows = groups[number]
-            shared = keys.reference, x, whitening, state.curvature[number], relaxation, gain, decay
+            shared = (
+                keys.reference,
+                x,
+                whitening,
+                state.curvature[number],
+                least_curvature[number],
+                relaxation,
+                gain,
+                decay,
+            )
             carried = devices[number], state.duals[number]
             return group.map(partial(project, group.learner), shared, carried, (f - mixed)[rows], weights[rows])[0]
 
@@ -351,6 +372,9 @@ ALGORITHMS.add(
         title="Dual distillation",
         # More devices hold more data, and need closer agreement to learn as much from it as D-SGD does.
         recommended={"reference_batch_size": lambda settings: 128 if settings.devices > 32 else 64},
-        warnings=(_warn_of_adam,),
+        warnings=(
+            _warn_of_adam,
+            partial(warn_of_few_bits, bits=4, alternative=", or --mixing=choco for linear models"),
+        ),
     )
 )

@@ -12,6 +12,7 @@ import optax
 from ddjax.algorithms.exact_mean import SAME_MEAN, average_messages, check_exact_mean, count_sampled, size_messages
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_few_bits
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, round_keys
 from ddjax.learning.calibration import calibrate_statistics
@@ -252,9 +253,9 @@ def _drop_idle_decay(entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
     return dataclasses.replace(entry, parameters={name: x for name, x in entry.parameters.items() if name != "decay"})
 
 
-def _warn_of_bias(run: Any) -> str:
+def _warn_of_compressor(run: Any) -> str:
     if not ((spec := run.settings.compressor) and shrinks_messages(COMPRESSORS.parse(spec).build())):
-        return ""
+        return warn_of_few_bits(run, 4)
     return (
         f"the compressor {spec.partition(':')[0]} shrinks messages, and student_distillation cannot correct that, "
         "because its views are new in each round; use uint8 or bits:4"
@@ -291,7 +292,7 @@ ALGORITHMS.add(
         traits={"exact_mean", "new_inputs"},
         reference_flops=_count_reference_flops,
         specialize=_drop_idle_decay,
-        warnings=(_warn_of_bias,),
+        warnings=(_warn_of_compressor,),
         title="Student distillation",
         recommended={
             "local_steps": 4,

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from typing import Any
 
 from ddjax.algorithms.consensus.rule import find_rule
+from ddjax.mixing.compression import COMPRESSORS, get_variance
+from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 
 _MIN_DRAWS = 20
 MANY_CLASSES = 50
@@ -74,6 +76,41 @@ def warn_of_silent_rule(run: Any) -> str:
     if not outline or outline(run.problem).widths:
         return ""
     return f"--consensus={run.resolved.settings.consensus} does not call net.mix, so no bytes are counted for it"
+
+
+def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
+    """Warn if the compressor loses more of the predictions than `bits:B` with the `bits` that the algorithm needs."""
+    entry, settings, _ = run.resolved
+    if not settings.compressor or settings.mixing == "choco":
+        return ""
+    compressor = COMPRESSORS.parse(settings.compressor).build()
+    shape = settings.reference_batch_size or len(run.problem.reference), run.population.outputs_count(run.problem)
+    if entry.mixes == "soft_decisions" and not get_variance(compressor):
+        is_weak = run.population.groups[0].learner.task.has_logits and erases_soft_decisions(compressor, shape)
+    else:
+        is_weak = is_coarser(compressor, bits, shape)
+    if not is_weak:
+        return ""
+    return (
+        f"{settings.algorithm} can lose many points of accuracy with --compressor={settings.compressor}; use "
+        f"--compressor=bits:{bits}{alternative}"
+    )
+
+
+def warn_of_few_bits_for_rule(run: Any) -> str:
+    """Warn if the compressor is too coarse for the consensus rule and its mixer; see docs/communication.md."""
+    settings = run.resolved.settings
+    rule = find_rule(settings.consensus)
+    if not rule.sends_probabilities:  # then only an unbiased compressor can be judged
+        is_unbiased = settings.compressor and get_variance(COMPRESSORS.parse(settings.compressor).build())
+        if not (is_unbiased and rule.state):
+            return ""
+        return warn_of_few_bits(run, 4, f", or declare sends_probabilities=True if that holds for {rule.name}")
+    if settings.mixing == "tree":
+        return warn_of_few_bits(run, 4, ", or bits:2 with --mixing=server")
+    if rule.state and not rule.tracks_mean and settings.mixing != "server":  # its estimates accumulate the errors
+        return warn_of_few_bits(run, 2, ", or bits:1 with --consensus=neighbors")
+    return warn_of_few_bits(run, 1)
 
 
 def warn_of_many_classes(run: Any) -> str:

@@ -86,6 +86,7 @@ def consensus_rule(
     draw: Callable | None = None,
     tracks_mean: bool = False,
     handles_unknown: bool = False,
+    sends_probabilities: bool = False,
 ) -> Any:
     """Turn a function `(s, net, …) → dict`, which computes one round of `distillation`, into a consensus rule.
 
@@ -106,6 +107,9 @@ def consensus_rule(
       tracks_mean: whether the rule relies on mixing to preserve the mean over devices. If so, a run refuses mixers
         that do not, and warns of directed graphs that mix slowly.
       handles_unknown: whether the rule heeds `net.known`; otherwise, a run refuses `reference_known` below 1.
+      sends_probabilities: whether every array that the rule sends is an estimate of soft decisions. If so, the arrays
+        are compressed as those of the built-in rules, which need fewer bits. Such a rule must also declare
+        `tracks_mean` if it relies on the mean.
 
     Returns:
       A value for the setting `consensus`. It is also registered under the name of the function.
@@ -126,6 +130,7 @@ def consensus_rule(
         "draw": draw,
         "tracks_mean": tracks_mean,
         "handles_unknown": handles_unknown,
+        "sends_probabilities": sends_probabilities,
     }
     if function is None:
         return partial(consensus_rule, **attributes)

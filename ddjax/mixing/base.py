@@ -12,6 +12,7 @@ from ddjax.backend import sharding
 from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
+from ddjax.mixing.layers import record_layer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import fill_missing, flatten_stacked, stacked_bytes, unflatten_stacked, without_statistics
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
@@ -30,10 +31,10 @@ def uncompressed_mixer(mix: Callable, init: Callable = lambda x, leading: MixerS
 
 def mix_in_full_precision(mixer: Mixer) -> Mixer:
     """Return a mixer whose matrix multiplications ignore a lower precision of training."""
-    restrict = mixer.among
-    if restrict:
-        mixer = mixer._replace(among=lambda members: mix_in_full_precision(restrict(members)))
-    return mixer._replace(mix=with_full_precision(mixer.mix))
+    precise = mixer._replace(mix=with_full_precision(mixer.mix))
+    if restrict := mixer.among:
+        precise = precise._replace(among=lambda members: mix_in_full_precision(restrict(members)))
+    return record_layer(precise, "precision", mix_in_full_precision, mixer)
 
 
 def one_message_per_link(network: NetworkRound) -> Traffic:

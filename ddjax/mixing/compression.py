@@ -46,6 +46,7 @@ class _Contractive(Compressor):
 class _Unbiased(Compressor):
     variance: Callable[[int], float] | None = None
     contracts: Callable[[int], bool]
+    unchecked: Compressor | None = None
 
 
 def declare_unbiased(
@@ -89,7 +90,19 @@ def require_contraction(compressor: Compressor | None) -> Any:
             )
         return count
 
-    return declare_unbiased(Compressor(compressor.compress, message_bytes), compressor.variance, compressor.contracts)
+    checked = _Unbiased(compressor.compress, message_bytes)
+    vars(checked).update(vars(compressor), unchecked=compressor)
+    return checked
+
+
+def waive_contraction(compressor: Compressor) -> Compressor:
+    """Undo `require_contraction`, for a mixer that turns out to need no error feedback."""
+    return getattr(compressor, "unchecked", None) or compressor
+
+
+def get_variance(compressor: Compressor) -> Any:
+    """Return the function `variance` of `declare_unbiased`; `None` if the compressor is not declared as unbiased."""
+    return getattr(compressor, "variance", None)
 
 
 def number_bytes() -> int:

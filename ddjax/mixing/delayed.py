@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.errors import InputError, check_number
+from ddjax.mixing.layers import record_layer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like
 from ddjax.types import Mixer, MixerState, PyTree
@@ -65,4 +66,5 @@ def delayed(inner: Mixer, delay: int) -> Mixer:
     name = f"{inner.name} with message_delay"
     needs = {*inner.needs, "running"}
     traits = {*inner.traits, "biased", "late"}
-    return inner._replace(init=init, mix=mix, name=name, needs=needs, traits=traits)
+    mixer = inner._replace(init=init, mix=mix, name=name, needs=needs, traits=traits)
+    return record_layer(mixer, "delay", delayed, inner, delay)

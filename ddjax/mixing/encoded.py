@@ -5,6 +5,7 @@ import numpy as np
 
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
+from ddjax.mixing.layers import record_layer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import stacked_bytes
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
@@ -16,7 +17,8 @@ def encoded(inner: Mixer, compressor: Compressor) -> Mixer:
     With a weighted average, the rule becomes `x_n ← x_n + Σ_m W[n, m] (q_m − q_n)`, the compensating rule of Carli,
     Fagnani, Frasca, Zampieri (Automatica 2010). This rule preserves the mean under any compression, because the
     compression error stays with the sender. (By contrast, `choco` sends the error in later messages.) If `inner` uses a
-    server, the server's messages to the devices are not compressed.
+    server, the server's messages to the devices are not compressed. The algorithms that mix predictions adapt this rule
+    to their messages, as the manual's page on communication describes.
 
     Args:
       inner: mixer whose messages are compressed.
@@ -45,4 +47,5 @@ def encoded(inner: Mixer, compressor: Compressor) -> Mixer:
     def among(members: np.ndarray) -> Mixer:
         return encoded(inner.among(members) if inner.among else inner, compressor)
 
-    return inner._replace(mix=mix, message_bytes=message_bytes, among=among, traits={*inner.traits, "compressed"})
+    mixer = inner._replace(mix=mix, message_bytes=message_bytes, among=among, traits={*inner.traits, "compressed"})
+    return record_layer(mixer, "compression", encoded, inner, compressor)

@@ -13,6 +13,7 @@ from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.inboxes import apply_rule
+from ddjax.mixing.layers import record_layer
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, flatten_stacked, select_devices, unflatten_stacked
@@ -28,6 +29,7 @@ def server(compressor: Compressor | None = None) -> Mixer:
     With a compressor, soft decisions are compressed directly, whereas parameters are compressed as their difference
     from the last mean that the device received. Both directions use error feedback, as in DoubleSqueeze (Tang et al.,
     ICML 2019): the compression error is added to the next message. All devices must start with the same parameters.
+    If the compressor is unbiased, distillation sends its soft decisions without error feedback.
 
     Args:
       compressor: compression of one message; `None` for none.
@@ -73,7 +75,10 @@ def server(compressor: Compressor | None = None) -> Mixer:
         return Traffic(up={"value": size}, down={"mean": size})
 
     traits = {"central", "compressed"} if compressor else {"central"}
-    return Mixer(init, mix, message_bytes, name="server", weights="links", traits=traits)
+    mixer = Mixer(init, mix, message_bytes, name="server", weights="links", traits=traits)
+    if not compressor:
+        return mixer
+    return record_layer(mixer, "compression", lambda _, other: server(other), server(), compressor)
 
 
 def server_mean(x: jax.Array, reached: jax.Array | None) -> jax.Array:

@@ -9,6 +9,7 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
+from ddjax.mixing.layers import record_layer
 from ddjax.mixing.registry import MIXERS, OVER_LINKS, MixerEntry
 from ddjax.mixing.tree_sums import sum_toward_root
 from ddjax.networks import NetworkRound
@@ -29,7 +30,7 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
     With a compressor, soft decisions are compressed directly, whereas parameters are compressed as their difference
     from the last mean, which all devices know. The compression error is added to the device's next message (error
     feedback: Seide et al., Interspeech 2014; in both directions as in Tang et al., ICML 2019). All devices must start
-    with the same parameters.
+    with the same parameters. If the compressor is unbiased, most rules of distillation do without error feedback.
 
     Args:
       compressor: compression of one message; `None` for none.
@@ -63,7 +64,7 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
         size = compressed_bytes(compressor, x)
         return Traffic({_SUM: size, _MEAN: size})
 
-    return Mixer(
+    mixer = Mixer(
         init,
         mix,
         message_bytes,
@@ -73,6 +74,9 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
         traits={"relayed", "compressed"} if compressor else {"relayed"},
         among=lambda members: tree(compressor, members),
     )
+    if not compressor:
+        return mixer
+    return record_layer(mixer, "compression", lambda _, other: tree(other, members), tree(None, members), compressor)
 
 
 def _mark_ancestors(marked: jax.Array, parents: jax.Array) -> jax.Array:

@@ -125,8 +125,9 @@ class Checkpoints:
                     path: next((name for name in aliases(path) if name in spare), path)
                     for path in needed.keys() - stored.keys()
                 }
-                # An optimizer may have had further arrays, for which Orbax needs a place too.
-                unused = {name: np.zeros(stored[name]) for name in spare if "optimizer" in name or optional(name)}
+                # An optimizer or a mixer may have had further arrays, for which Orbax needs a place too.
+                dropped = [name for name in spare if "optimizer" in name or ".rows[" in name or optional(name)]
+                unused = {name: np.zeros(stored[name]) for name in dropped}
 
                 def read(shapes: dict[str, Any]) -> dict[str, Any]:
                     arrays = self._read(step, unused | {paths.get(path, path): leaf for path, leaf in shapes.items()})

@@ -1,5 +1,6 @@
 """The built-in consensus rules; `distillation` documents them."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -70,20 +71,18 @@ def _check_step_size(zeta: float, mixer: Mixer, network: Network) -> None:
         )
 
 
-CONSENSUS.add(
-    make_rule(
-        gradient,
-        state=lambda uniform: {"z": uniform},
-        handles_unknown=True,
-        check_step_size=_check_step_size,
-        for_any_mixer=_step_then_mix,
-        follows_start=True,
-    )
+def _register(function: Callable, **attributes: Any) -> None:
+    CONSENSUS.add(make_rule(function, sends_probabilities=True, **attributes))
+
+
+_register(
+    gradient,
+    state=lambda uniform: {"z": uniform},
+    handles_unknown=True,
+    check_step_size=_check_step_size,
+    for_any_mixer=_step_then_mix,
+    follows_start=True,
 )
-CONSENSUS.add(
-    make_rule(
-        tracking, state=lambda uniform: {"z": uniform, "previous": uniform}, tracks_mean=True, handles_unknown=True
-    )
-)
-CONSENSUS.add(make_rule(fresh_tracking, state="c", tracks_mean=True))
-CONSENSUS.add(make_rule(neighbors))
+_register(tracking, state=lambda uniform: {"z": uniform, "previous": uniform}, tracks_mean=True, handles_unknown=True)
+_register(fresh_tracking, state="c", tracks_mean=True)
+_register(neighbors)

@@ -9,6 +9,7 @@ from typing import Any
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.errors import InputError
 from ddjax.mixing.checks import check_mixing
+from ddjax.mixing.predictions import adapt_compression
 from ddjax.networks import Network, Topology
 from ddjax.networks.faults import all_symmetric
 from ddjax.networks.spectrum import spectral_gap
@@ -35,6 +36,7 @@ class ConsensusRule(ConfiguredEntry):
     draw: Callable | None = None
     tracks_mean: bool = False
     handles_unknown: bool = False
+    sends_probabilities: bool = False
     check_step_size: Callable[[float, Mixer, Network], None] | None = None
     for_any_mixer: Callable | None = None
     follows_start: bool = False
@@ -55,6 +57,14 @@ class ConsensusRule(ConfiguredEntry):
         if self.for_any_mixer and not has_known_limit:
             return dataclasses.replace(self, function=self.for_any_mixer)
         return self
+
+    def adapt_mixer(self, mixer: Mixer, bounds: tuple[float, float]) -> Mixer:
+        """Return the mixer with the compression that suits the rule; `bounds` is the range of soft decisions."""
+        if self.sends_probabilities:
+            return adapt_compression(mixer, keeps_mean=self.tracks_mean, bounds=bounds)
+        if self.state or self.tracks_mean:  # a rule with tables may rely on the mean without saying so
+            return mixer
+        return adapt_compression(mixer, keeps_mean=False)
 
     def require_stochasticity(self, mixer: Mixer) -> str:
         """Return which sums of the mixing matrix must be 1; without tables, those of the rows are enough."""
@@ -89,6 +99,8 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     settings = {item.name: item.name for item in parameters[2:]}
     uses = (f"{STEP_SIZE}_schedule",) if STEP_SIZE in settings else ()
     build = partial(_get_name, name, function, attributes.get("state"), attributes.get("draw"))
+    if attributes.get("sends_probabilities"):  # only then, so that stored rules keep their digests
+        build = partial(build, "sends_probabilities")
     rule = ConsensusRule(name, build, uses=uses, settings=settings, function=function, **attributes)
     if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings)):
         raise InputError(f'{name}: state takes names, as in "z c", or a function (uniform) → dict')

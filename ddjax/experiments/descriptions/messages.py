@@ -19,6 +19,7 @@ from ddjax.experiments.options.parameters import setting_fields
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.mixing.compression import shrinks_messages
+from ddjax.mixing.predictions import ANSWER_BITS
 from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
 from ddjax.simulation import Simulation
@@ -70,6 +71,8 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
             # The server sends the uncompressed value if some devices missed its last reply.
             uncompressed = direction == "down" and count > messages.up.get(kind, count)
             content = _describe_content(experiment, kind.removeprefix(MISSED), batch, not uncompressed)
+            if uncompressed and experiment.resolved.entry.mixes == "soft_decisions" and kind == "mean":
+                content += f", with at least {ANSWER_BITS} bits per number"
             if kind.startswith(MISSED):
                 content += ", for each round that a returning device has missed"
             yield f"message    {_format_message_size(count)} {text}: {content}; {compare_with_model_size(count, model)}"

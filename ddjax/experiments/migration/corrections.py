@@ -95,6 +95,12 @@ def _steps_after_robust_mixing(run: Mapping[str, Any]) -> bool:
     return bool(run["algorithm"] == "distillation" and run["consensus"] == "gradient" and is_affected)
 
 
+def _rounds_predictions_coarsely(run: Mapping[str, Any]) -> bool:
+    names = "distillation", "server_distillation", "augmented_distillation", "dual_distillation"
+    is_coarse = re.fullmatch(r"bits:[1-4]|unbiased_\w+:.*", run["compressor"] or "")
+    return bool(run["algorithm"] in names and is_coarse and run["mixing"] != "choco")
+
+
 def _has_registered_inputs(run: Mapping[str, Any]) -> bool:
     """Return whether a user's function made the data, the partition or the graph, and not a file or an object."""
     registries: dict[str, Registry] = {"dataset": DATASETS, "partition": PARTITIONS, "topology": TOPOLOGIES}
@@ -308,6 +314,13 @@ _CORRECTIONS[9] = [
         lambda runs: len(runs) > 1 and any(map(_has_registered_inputs, runs)),
         "if its dataset, partition, topology or model uses a global random generator, as after np.random.seed, runs "
         "that were built at the same time disturbed each other's random numbers",
+    ),
+]
+_CORRECTIONS[10] = [
+    (
+        lambda runs: any(map(_rounds_predictions_coarsely, runs)),
+        "if its consensus rule is built in or has no tables, a device added the error of an unbiased compressor to "
+        "its own predictions, which cost much accuracy with few bits",
     ),
 ]
 

@@ -183,3 +183,18 @@ def test_a_half_finished_sweep_keeps_its_start_its_recommended_rule_and_its_step
     then = pd.read_csv(unpacked("535a9e15") / "undisturbed/sweeps/rules.csv")
     assert now["cell"].tolist() == then["cell"].tolist()
     np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
+
+
+@pytest.mark.slow
+def test_a_half_finished_sweep_with_two_bits_is_finished_and_its_parameters_mix_as_before(
+    tmp_path, monkeypatch, capsys
+):
+    out = copied("66b13f7c", "sweeps/compressed", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    flags = ["--seeds=2", "--runs_at_once=1", f"--algorithm={AVERAGED},distillation,dsgd", "--compressor=bits:2"]
+    assert call(*SYSTEMS, *flags, f"--sweep_dir={out}") == 0
+    assert "added the error of an unbiased compressor" in "".join(capsys.readouterr())
+    now, then = map(pd.read_csv, (out / "results.csv", unpacked("66b13f7c") / "undisturbed/sweeps/compressed.csv"))
+    assert now["cell"].tolist() == then["cell"].tolist()
+    now, then = (table.query("algorithm == 'dsgd'") for table in (now, then))
+    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)

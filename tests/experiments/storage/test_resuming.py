@@ -123,14 +123,29 @@ def test_a_run_with_stored_models_predicts_and_continues_as_in_its_version(tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["two_arrays", "two_arrays_server"])
-def test_a_rule_with_a_table_and_two_compressed_arrays_continues_unchanged(tmp_path, monkeypatch, capsys, name):
+def test_a_rule_with_a_table_and_two_compressed_arrays_continues_unchanged(tmp_path, monkeypatch, name):
     run = copied("66b13f7c", f"train/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     assert call("--resume", f"--output_dir={run}", "--rounds=40", "--include=two_arrays.py") == 0
-    assert "the remaining rounds are corrected" not in capsys.readouterr().err
     columns = ["round", "loss", "disagreement", "bytes_sent_total"]
     twin = pd.read_csv(unpacked("66b13f7c") / f"undisturbed/{name}.csv")
     pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["bits", "server_bits", "server_tracking"])
+def test_a_run_with_few_bits_continues_with_the_new_mixing_and_says_so(tmp_path, monkeypatch, capsys, name):
+    run = copied("66b13f7c", f"train/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    stored = pd.read_csv(run / "metrics.csv")
+    assert call("--resume", f"--output_dir={run}", "--rounds=40") == 0
+    warnings = "".join(capsys.readouterr())
+    assert "added the error of an unbiased compressor" in warnings
+    assert ("sends other messages" in warnings) == name.startswith("server")  # whose answer has more bits
+    resumed = pd.read_csv(run / "metrics.csv")
+    pd.testing.assert_series_equal(resumed["loss"][: len(stored)], stored["loss"])
+    twin = pd.read_csv(unpacked("66b13f7c") / f"undisturbed/{name}.csv")
+    assert resumed["loss"].iloc[-1] == pytest.approx(twin["loss"].iloc[-1], rel=0.25)
 
 
 @pytest.mark.slow
