@@ -1,19 +1,10 @@
-"""The tables that compare the consensus rules of the paper's distillation.
+"""The tables that compare the consensus rules of the paper's distillation."""
 
-`taskset -c 0 python benchmarks/consensus.py` times their rounds.
-"""
-
-import time
 from typing import Any
 
-import jax
-import numpy as np
 import pandas as pd
 from common import final_by_seed, format_against, run_once, write_table
 from distillation import CNNS, write_small_cifar10
-
-import ddjax
-from ddjax.experiments import build
 
 FASHION = {"dataset": "fashion_mnist", "models": "linear", "examples_per_device": 50}
 SHORT = {"devices": 16, "rounds": 400, "eval_every": 10**6, "seeds": 3, "host_devices": 1}
@@ -24,11 +15,6 @@ PROBLEMS: dict[str, dict[str, Any]] = {
     "California housing, MLPs": HOUSES | {"examples_per_device": 50},
 }
 RULES = "gradient", "tracking", "fresh_tracking"
-TIMED: dict[str, dict[str, Any]] = {
-    "256 linear models": FASHION | {"devices": 256},
-    "16 MLPs": FASHION | {"models": "mlp", "devices": 16},
-    "32 MLPs on digits": {"devices": 32},
-}
 
 
 def consensus_rules() -> None:
@@ -49,28 +35,3 @@ def tracking_on_cnns() -> None:
     scores = final_by_seed(pd.concat(run_once(**settings, consensus=rule) for rule in RULES[1:]), by="consensus")
     row = [format_against(scores, rule, "tracking") for rule in RULES[1:]]
     write_table("tracking on cnns", [f"`{rule}`" for rule in RULES[1:]], [row])
-
-
-def time_rounds(settings: dict[str, Any]) -> dict[str, float]:
-    """Return the median CPU microseconds per device and round of each rule, from 15 alternating timings."""
-
-    @ddjax.consensus_rule(state=lambda uniform: {"z": uniform})
-    def uniform_start(s: Any, net: Any, consensus_step_size: jax.Array) -> dict[str, jax.Array]:
-        return {"z": net.mix(s.z) + consensus_step_size * (net.train(s.z) - s.z)}
-
-    key = jax.random.key(0)
-    rules = "uniform_start", "gradient", "fresh_tracking"
-    simulations = {rule: build(**settings, consensus=rule, host_devices=1).simulation for rule in rules}
-    states = {rule: run.advance(key, run.init(key), run.zeros(), 40) for rule, run in simulations.items()}
-    seconds: dict[str, list[float]] = {rule: [] for rule in rules}
-    for until in range(50, 200, 10):
-        for rule, run in simulations.items():
-            start = time.process_time()
-            states[rule] = jax.block_until_ready(run.advance(key, *states[rule], until))
-            seconds[rule].append((time.process_time() - start) / 10)
-    return {rule: round(1e6 * np.median(times) / settings["devices"]) for rule, times in seconds.items()}
-
-
-if __name__ == "__main__":
-    for title, settings in TIMED.items():
-        print(title, time_rounds(settings), flush=True)

@@ -72,17 +72,6 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
 
 
-def defaults_on_cnns() -> None:
-    """Compare the defaults of the paper's distillation and of dual distillation with local training on small CNNs."""
-    names = "local", "distillation"
-    columns = {
-        title: format_cells(pd.concat(train_cnns(**split, algorithm=name) for name in names), names, "local")
-        for title, split in {"IID": IID, "α = 0.5": {}, "α = 0.1": SKEWED}.items()
-    }
-    rows = zip(map(algorithm_title, names), *columns.values(), strict=True)
-    write_table("default cnns", ["algorithm", *columns], rows)
-
-
 def without_reference() -> None:
     """Compare the algorithms that need no reference set, with their recommended settings, on local test sets."""
     settings = {"models": "mlp:4+mlp_64_32:4", "devices": 8, "local_epochs": 1, "rounds": 60, "private_test": 0.2}

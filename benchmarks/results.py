@@ -20,7 +20,7 @@ from common import (
 )
 from consensus import consensus_rules, tracking_on_cnns
 from defaults import default_weight, without_tuning
-from distillation import defaults_on_cnns, different_architectures, without_reference
+from distillation import different_architectures, without_reference
 from rivals import rivals
 from scaling import scaling_mixed
 from students import (
@@ -105,7 +105,7 @@ RESULTS = {
     for function in (
         *(rivals, choco_steps, different_architectures, logits_against_dsgd, one_bit_logits),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
-        *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
+        *(participation_mixed, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies, text_models, consensus_rules, tracking_on_cnns),
         *(byzantine_devices, differential_privacy),
     )

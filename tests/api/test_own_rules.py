@@ -1,12 +1,14 @@
 """A user's consensus rule in runs, sweeps and studies, and the callbacks that look at it."""
 
 import dataclasses
+import runpy
 
 import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 import pytest
 from testlib.commands import call
+from testlib.manual import ROOT
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
@@ -79,6 +81,13 @@ def test_a_study_measures_the_targets_of_a_rule_and_keeps_the_uniform_start():
         return {"estimates": net.mix(s.estimates) + consensus_step_size * (mine - s.estimates)}
 
     curves = ddjax.convergence(consensus=["gradient", uniform_start], devices=4, learning_rate=0.01, rounds=20).curves
+    builtin, own = np.split(curves["consensus_error"].to_numpy(), 2)
+    np.testing.assert_allclose(own, builtin, rtol=1e-5, equal_nan=False)
+
+
+def test_the_rule_with_which_the_manual_selects_the_uniform_start_equals_that_of_a_study():
+    rule = runpy.run_path(str(ROOT / "benchmarks/uniform_start.py"))["uniform_start"]
+    curves = ddjax.convergence(consensus=["gradient", rule], devices=4, learning_rate=0.01, rounds=20).curves
     builtin, own = np.split(curves["consensus_error"].to_numpy(), 2)
     np.testing.assert_allclose(own, builtin, rtol=1e-5, equal_nan=False)
 

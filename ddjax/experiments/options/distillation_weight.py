@@ -13,7 +13,7 @@ from ddjax.learning.optimizers import find_sgd_momentum
 PRESET = "the default --distillation_weight with --augment"
 LIMIT_PRESET = "the default --polyak_limit"
 OPTAX_PRESET = "the default --polyak_limit for optax.sgd"
-# Selected on validation data; see "Small CNNs" in docs/results.md.
+# On validation data, the accuracy of small CNNs hardly changes between the weights 3 and 10.
 _WEIGHT_WITH_AUGMENTATION = 6.0
 
 
