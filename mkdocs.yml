@@ -81,12 +81,12 @@ extra:
     guide/train: getting_started/
     hub: pretrained/
     networks: communication/
-    papers: results/#published-experiments
+    papers: published/
     questions: results/
     real_tasks: results/
     reference/trained: reference/api/
     results/accelerators: results/#speed
-    results/behaviours: results/#published-experiments
+    results/behaviours: published/
     results/kernels: results/#speed
     results/learning: results/
     results/operations: results/#speed

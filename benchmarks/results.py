@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 from asynchrony import asynchronous_server
-from choco_steps import choco_steps
 from common import (
     final_by_seed,
     format_against,
@@ -32,7 +31,6 @@ from students import (
     students_varied,
 )
 from studies import convergence_studies
-from text_models import text_models
 
 from ddjax.experiments.options.titles import algorithm_title
 
@@ -103,10 +101,10 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, choco_steps, different_architectures, logits_against_dsgd, one_bit_logits),
+        *(rivals, different_architectures, logits_against_dsgd, one_bit_logits),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, without_reference, default_weight, without_tuning),
-        *(asynchronous_server, convergence_studies, text_models, consensus_rules, tracking_on_cnns),
+        *(asynchronous_server, convergence_studies, consensus_rules, tracking_on_cnns),
         *(byzantine_devices, differential_privacy),
     )
 }

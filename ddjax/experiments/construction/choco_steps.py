@@ -1,7 +1,7 @@
 """The default of `choco_step_size`, which follows from how much of a message the compressor keeps.
 
 The step sizes of the convergence proofs are far too small in practice. The constants here are fitted to stay just below
-the step size at which CHOCO-Gossip diverges; `benchmarks/choco_steps.py` compares them with tuned values.
+the step size at which CHOCO-Gossip diverges, both alone and in the training of small models.
 """
 
 import functools
