@@ -96,9 +96,6 @@ def students_on_resnets() -> None:
     }
     results = pd.concat(run_once(**recipe, **settings).assign(row=row) for row, settings in rivals.items())
     write_comparison("student resnets", {"validation accuracy": results})
-    # This run has only one seed, because the computation grows with the number of views.
-    more_views = run_once(**recipe | rivals[STUDENT] | {"reference_batch_size": 512, "seeds": 1})
-    print(final_by_seed(pd.concat([results, more_views.assign(row="with 512 views")]), by="row").to_string())
 
 
 def build_unequal_students(population: ddjax.Population, mixer: ddjax.Mixer, **settings: object) -> ddjax.Algorithm:

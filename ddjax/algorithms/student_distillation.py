@@ -29,7 +29,9 @@ from ddjax.stacked import fill_missing, select_devices
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, Problem, PyTree, Traffic
 
 _WIDENING = 8  # factor by which more devices compose their messages at a time than train at a time
-_STATELESS = 0.25  # up to this participation, the students' momentum is as accurate as a residual on each device
+# Error feedback helps only if devices take part often. Up to this participation, the students' momentum is as accurate
+# as a residual on each device.
+_STATELESS = 0.25
 _MOMENTUM = 0.5  # 0.8 amplifies the noise of a dozen senders
 
 
