@@ -131,6 +131,7 @@ nav:
       - A sweep in pandas: notebooks/sweep_pandas.ipynb
   - Reference:
       - Settings: reference/settings.md
+      - Packaged flag files: reference/flag_files.md
       - Supported features: reference/support.md
       - Hooks: reference/hooks.md
       - Methods and formulas: reference/methods.md

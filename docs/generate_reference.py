@@ -128,11 +128,15 @@ def format_flag_file(name):
     return f"| `{name}` | `{command[1] if command else 'train'}` | {escape_markdown(summary)} |\n"
 
 
-def gallery_page():
-    """Return the page of the examples, whose last table lists the packaged flag files."""
-    head = "| flag file | command | experiment |\n|---|---|---|\n"
-    text = (DOCS / "examples.md").read_text("utf-8").partition(head)[0]
-    return text + head + "".join(map(format_flag_file, bundled_flag_files()))
+def flag_files_page():
+    """Return the table of the packaged flag files."""
+    return (
+        "# Packaged flag files\n\nddjax comes with the following "
+        "[flag files](../experiments.md#flag-files-and-absl-scripts). Run one by its name, as in "
+        "`ddjax sweep --flagfile=scaling_quick`. The files are in `ddjax/cli/published/`, and their comments say which "
+        "data they need, and how they differ from a paper.\n\n| flag file | command | experiment |\n|---|---|---|\n"
+        + "".join(map(format_flag_file, bundled_flag_files()))
+    )
 
 
 def help_file():
@@ -145,11 +149,10 @@ def help_file():
     return json.dumps(texts, indent=1) + "\n"
 
 
-PAGES = {"settings": settings_page, "hooks": hooks_page, "support": support_page}
+PAGES = {"settings": settings_page, "hooks": hooks_page, "support": support_page, "flag_files": flag_files_page}
 
 if __name__ == "__main__":
     sys.path.append(str(DOCS.parent / "tests"))  # for support.py
     (DOCS.parent / "ddjax/cli/help.json").write_text(help_file())
-    (DOCS / "examples.md").write_text(gallery_page(), "utf-8")
     for name, make_page in PAGES.items():
         (DOCS / f"reference/{name}.md").write_text(f"{make_page()}\n{NOTICE}\n", "utf-8")

@@ -73,7 +73,9 @@ def test_an_algorithm_supports_the_features_of_its_row(algorithm):
     assert row in (ROOT / "docs/reference/support.md").read_text().splitlines(), "run docs/generate_reference.py"
 
 
-@pytest.mark.parametrize("name", ["settings", "hooks", pytest.param("support", marks=pytest.mark.second_tier("docs"))])
+@pytest.mark.parametrize(
+    "name", ["settings", "hooks", "flag_files", pytest.param("support", marks=pytest.mark.second_tier("docs"))]
+)
 def test_a_generated_page_is_up_to_date(name):
     page = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["PAGES"][name]()
     assert (ROOT / f"docs/reference/{name}.md").read_text().startswith(page), "run docs/generate_reference.py"
@@ -84,9 +86,8 @@ def test_the_stored_help_is_up_to_date():
     assert (ROOT / "ddjax/cli/help.json").read_text() == text, "run docs/generate_reference.py"
 
 
-def test_the_gallery_has_every_example_and_every_flag_file():
-    text = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["gallery_page"]()
-    assert (ROOT / "docs/examples.md").read_text() == text, "run docs/generate_reference.py"
+def test_the_gallery_has_every_example():
+    text = (ROOT / "docs/examples.md").read_text()
     for script in ROOT.glob("examples/*.py"):
         assert f'--8<-- "examples/{script.name}"' in text
 
