@@ -4,7 +4,8 @@
 
 The script needs `fashion_mnist.npz` in the current folder. Each compilation sleeps about as long as it takes for an
 H100, as if another core did it, and then loads the real program from a filled cache. The runs have one round, so that
-they are as short as on a GPU. Without the delays, the same sweep shows the work of the host.
+they are as short as on a GPU. Without the delays, the same sweep shows the work of the host:
+imports, reading the data, and tracing and lowering the programs, which Python cannot do in parallel.
 """
 
 import argparse

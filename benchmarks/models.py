@@ -1,16 +1,6 @@
-"""Convolutional models of the kinds that papers train on CIFAR-10; `--include` takes this file, too.
+"""Convolutional models of the kinds that papers train on CIFAR-10; `--include` takes this file, too."""
 
-`taskset -c 0 python benchmarks/models.py` times one CNN that is written in PyTorch, in Flax NNX and in Flax Linen.
-"""
-
-import time
-
-import jax
-import numpy as np
-from flax import linen, nnx
 from torch import Tensor, nn
-
-import ddjax
 
 
 def _block(inputs: int, outputs: int, size: int = 3, stride: int = 1, groups: int = 1) -> list[nn.Module]:
@@ -130,80 +120,3 @@ class TinyCNN(nn.Sequential):
             convolution, normalization = _block(inputs, outputs)
             layers += [convolution, *[nn.MaxPool2d(2)] * pooled, normalization, nn.ReLU()]
         super().__init__(*layers, nn.Flatten(), nn.Linear(256, num_classes))
-
-
-def _pool(x: jax.Array) -> jax.Array:
-    return nnx.max_pool(nnx.relu(x), (2, 2), (2, 2))
-
-
-class TorchTwin(nn.Sequential):
-    """Three convolutions of 32 to 64 channels, the first two with BatchNorm."""
-
-    def __init__(self, num_classes: int = 10):
-        layers = []
-        for inputs, outputs, normalized in ((3, 32, True), (32, 64, True), (64, 64, False)):
-            normalization = [nn.BatchNorm2d(outputs)] * normalized
-            layers += [nn.Conv2d(inputs, outputs, 3, padding=1), *normalization, nn.ReLU(), nn.MaxPool2d(2)]
-        super().__init__(*layers, nn.Flatten(), nn.Linear(1024, num_classes))
-
-
-class NnxTwin(nnx.Module):
-    """`TorchTwin` in Flax NNX."""
-
-    def __init__(self, rngs: nnx.Rngs, num_classes: int = 10):
-        self.convolutions = nnx.List(nnx.Conv(*sizes, (3, 3), rngs=rngs) for sizes in ((3, 32), (32, 64), (64, 64)))
-        self.normalizations = nnx.List(nnx.BatchNorm(width, rngs=rngs) for width in (32, 64))
-        self.out = nnx.Linear(1024, num_classes, rngs=rngs)
-
-    def __call__(self, x: jax.Array) -> jax.Array:
-        """Map images `[B, 32, 32, 3]` to logits."""
-        for convolution, normalization in zip(self.convolutions, self.normalizations, strict=False):
-            x = _pool(normalization(convolution(x)))
-        return self.out(_pool(self.convolutions[2](x)).reshape(len(x), -1))
-
-
-class LinenTwin(linen.Module):
-    """`TorchTwin` in Flax Linen."""
-
-    num_classes: int = 10
-
-    @linen.compact
-    def __call__(self, x: jax.Array, train: bool) -> jax.Array:
-        """Map images `[B, 32, 32, 3]` to logits."""
-        for width in (32, 64):
-            x = _pool(linen.BatchNorm(use_running_average=not train)(linen.Conv(width, (3, 3))(x)))
-        return linen.Dense(self.num_classes)(_pool(linen.Conv(64, (3, 3))(x)).reshape(len(x), -1))
-
-
-def _time_step(model: type) -> float:
-    """Return the CPU milliseconds of one step of FedAvg on 32 images."""
-    rng, marks = np.random.default_rng(0), list[float]()
-    ddjax.train(
-        dataset=(rng.integers(0, 256, (1200, 32, 32, 3), dtype=np.uint8), rng.integers(0, 10, 1200)),
-        models=model,
-        algorithm="fedavg",
-        devices=8,
-        partition="iid",
-        batch_size=32,
-        local_steps=2,
-        rounds=12,
-        eval_every=6,
-        eval_examples=10,
-        reference_dataset="none",
-        learning_rate=0.01,
-        host_devices=1,
-        verbose=False,
-        callbacks=[lambda metrics: marks.append(time.process_time())],
-    )
-    return 1000 * (marks[2] - marks[1]) / (6 * 8 * 2)
-
-
-def _compare_twins(repeats: int = 5) -> None:
-    twins = TorchTwin, NnxTwin, LinenTwin
-    medians = np.median([[*map(_time_step, twins)] for _ in range(repeats)], 0)
-    for twin, median in zip(twins, medians, strict=True):
-        print(f"{twin.__name__:10} {median:5.1f} ms per step, {median / medians[0]:.2f} times PyTorch's twin")
-
-
-if __name__ == "__main__":
-    _compare_twins()
