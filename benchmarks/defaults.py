@@ -58,7 +58,7 @@ def list_optimizers(problem: dict[str, Any]) -> list[dict[str, Any]]:
 
 def compare_with_constants(settings: dict[str, Any]) -> str:
     """Format the accuracy with the default weight, and its difference from that with the best constant weight."""
-    settings = settings | {"consensus": uniform_start}
+    settings = settings | {"consensus": uniform_start.name}
     constants = final_by_seed(run_once(**settings, distillation_weight=WEIGHTS), by="distillation_weight")
     best = constants.mean().idxmax()
     default = final_by_seed(run_once(**settings)).distillation
