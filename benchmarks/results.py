@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 
 from asynchrony import asynchronous_server
-from choco_steps import choco_steps
 from common import (
     final_by_seed,
     format_against,
@@ -20,7 +19,7 @@ from common import (
 )
 from consensus import consensus_rules, tracking_on_cnns
 from defaults import default_weight, without_tuning
-from distillation import defaults_on_cnns, different_architectures, without_reference
+from distillation import different_architectures, without_reference
 from rivals import rivals
 from scaling import scaling_mixed
 from students import (
@@ -32,7 +31,6 @@ from students import (
     students_varied,
 )
 from studies import convergence_studies
-from text_models import text_models
 
 from ddjax.experiments.options.titles import algorithm_title
 
@@ -103,10 +101,10 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, choco_steps, different_architectures, logits_against_dsgd, one_bit_logits),
+        *(rivals, different_architectures, logits_against_dsgd, one_bit_logits),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
-        *(participation_mixed, defaults_on_cnns, without_reference, default_weight, without_tuning),
-        *(asynchronous_server, convergence_studies, text_models, consensus_rules, tracking_on_cnns),
+        *(participation_mixed, without_reference, default_weight, without_tuning),
+        *(asynchronous_server, convergence_studies, consensus_rules, tracking_on_cnns),
         *(byzantine_devices, differential_privacy),
     )
 }
