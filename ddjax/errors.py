@@ -26,6 +26,7 @@ class DivergedError(FloatingPointError):
       start: private loss of this device at the start of the run (see `simulation.divergence.DivergenceMonitor`).
       is_untrained: whether the loss was computed before the device's first step, as it always is in round 0.
       has_exploded: whether the distillation loss or the consensus estimates have diverged, and not the private loss.
+      has_nan_targets: whether a consensus rule has computed NaN from finite soft decisions.
     """
 
     def __init__(
@@ -37,9 +38,16 @@ class DivergedError(FloatingPointError):
         *,
         is_untrained: bool = False,
         has_exploded: bool = False,
+        has_nan_targets: bool = False,
     ):
-        self._is_untrained = is_untrained or not round
-        if self._is_untrained:
+        is_untrained = is_untrained or not round
+        self._takes_advice = not (is_untrained or has_nan_targets)
+        if has_nan_targets:
+            reason = (
+                f"the consensus rule gave device {device} a target or weight that is NaN in round {round}; look for "
+                "0 / 0, or for the logarithm or a power of a number that compression has made negative"
+            )
+        elif is_untrained:
             reason = f"a loss or soft decision of device {device} is not finite before any step; look for {_CAUSES}"
         elif has_exploded:
             reason = (
@@ -60,7 +68,7 @@ class DivergedError(FloatingPointError):
 
         If `settings` is empty, the message only says why the run counts as diverged.
         """
-        if self._is_untrained:
+        if not self._takes_advice:
             return
         names = [name.replace("_", " ") for name in settings]
         listing = f"{', '.join(names[:-1])} or {names[-1]}" if len(names) > 1 else "".join(names)

@@ -332,6 +332,10 @@ class Mixer(NamedTuple):
     fewest: int = 1
 
 
+# A value of `Info.distillation_loss`, which ends a run because its consensus rule has computed NaN.
+NAN_TARGETS = -np.inf
+
+
 class Info(NamedTuple):
     """Metrics of one round.
 

@@ -177,6 +177,13 @@ def augmented_distillation(
     return Algorithm(init, round, predict, message_bytes, check, {"shared": ("mixer",)})
 
 
+def _warn_of_few_bits(run: Any) -> str:
+    settings = run.resolved.settings
+    if settings.distillation_weight > 2:  # noise that a model cannot fit adds to the loss, and so lifts Polyak's limit
+        return warn_of_few_bits(run, 8, ", or --distillation_weight=2")
+    return warn_of_few_bits(run, 4 if settings.mixing == "tree" else 1)
+
+
 ALGORITHMS.add(
     AlgorithmEntry(
         "augmented_distillation",
@@ -199,6 +206,6 @@ ALGORITHMS.add(
         traits={"new_inputs", "teaches_first"},
         title="Augmented distillation",
         recommended={"optimizer": "adam", "learning_rate": 0.0015, "distillation_weight": 5.0, "mixing": "tree"},
-        warnings=(lambda run: warn_of_few_bits(run, 4 if run.resolved.settings.mixing == "tree" else 1),),
+        warnings=(_warn_of_few_bits,),
     )
 )

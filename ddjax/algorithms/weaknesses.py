@@ -3,8 +3,11 @@
 from collections.abc import Callable
 from typing import Any
 
+import jax
+
 from ddjax.algorithms.consensus.rule import find_rule
-from ddjax.mixing.compression import COMPRESSORS, get_variance
+from ddjax.learning.projection import is_linear_in_parameters
+from ddjax.mixing.compression import COMPRESSORS, get_variance, has_trait, round_to_bits
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 
 _MIN_DRAWS = 20
@@ -73,9 +76,19 @@ def warn_of_oscillation(run: Any) -> str:
 def warn_of_silent_rule(run: Any) -> str:
     """Warn if the consensus rule sends nothing."""
     outline = run.algorithm.extras.get("_rule_outline")
-    if not outline or outline(run.problem).widths:
+    if not outline or outline(run.problem).arrays:
         return ""
-    return f"--consensus={run.resolved.settings.consensus} does not call net.mix, so no bytes are counted for it"
+    return f"--consensus={run.resolved.settings.consensus} does not call net.mix or net.gather, so no bytes are counted"
+
+
+def warn_of_invalid_targets(run: Any) -> str:
+    """Warn if a user's consensus rule turns soft decisions into targets that are no probabilities."""
+    settings = run.resolved.settings
+    describe = run.algorithm.extras.get("_describe_invalid_targets")
+    if not describe or not find_rule(settings.consensus).needs_checks or settings.debug:  # the rule may print
+        return ""
+    fault = describe(run.problem)
+    return fault and f"--consensus={settings.consensus} {fault}"
 
 
 def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
@@ -85,7 +98,9 @@ def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
         return ""
     compressor = COMPRESSORS.parse(settings.compressor).build()
     shape = settings.reference_batch_size or len(run.problem.reference), run.population.outputs_count(run.problem)
-    if entry.mixes == "soft_decisions" and not get_variance(compressor):
+    if has_trait(compressor, "entrywise"):  # so that the usual compressors need no compilation
+        is_weak = compressor.message_bytes(shape) < round_to_bits(bits).message_bytes(shape)
+    elif entry.mixes == "soft_decisions" and not get_variance(compressor):
         is_weak = run.population.groups[0].learner.task.has_logits and erases_soft_decisions(compressor, shape)
     else:
         is_weak = is_coarser(compressor, bits, shape)
@@ -101,15 +116,20 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
     """Warn if the compressor is too coarse for the consensus rule and its mixer; see docs/communication.md."""
     settings = run.resolved.settings
     rule = find_rule(settings.consensus)
+    if not settings.compressor:
+        return ""
     if not rule.sends_probabilities:  # then only an unbiased compressor can be judged
-        is_unbiased = settings.compressor and get_variance(COMPRESSORS.parse(settings.compressor).build())
-        if not (is_unbiased and rule.state):
+        sent = run.algorithm.extras["_rule_outline"](run.problem).arrays
+        is_compensated = rule.state and not all(array.is_gathered for array in sent)
+        if not (is_compensated and get_variance(COMPRESSORS.parse(settings.compressor).build())):
             return ""
         return warn_of_few_bits(run, 4, f", or declare sends_probabilities=True if that holds for {rule.name}")
     if settings.mixing == "tree":
         return warn_of_few_bits(run, 4, ", or bits:2 with --mixing=server")
     if rule.state and not rule.tracks_mean and settings.mixing != "server":  # its estimates accumulate the errors
-        return warn_of_few_bits(run, 2, ", or bits:1 with --consensus=neighbors")
+        inputs = jax.ShapeDtypeStruct((2, *run.problem.reference.shape[1:]), run.problem.reference.dtype)
+        is_linear = all(is_linear_in_parameters(group.learner, inputs) for group in run.population.groups)
+        return warn_of_few_bits(run, 2 if is_linear else 3, ", or bits:1 with --consensus=neighbors")
     return warn_of_few_bits(run, 1)
 
 

@@ -93,7 +93,7 @@ def consensus_rule(
     A round has `b` of the `R` reference examples. `s` holds these rows `[N, b, …]` of the rule's tables, and the
     function returns the new rows of the tables that change. `s.round` counts from 0. `s.seen` `[b, 1]` marks the
     examples that were drawn before; it is `[N, b, 1]` if devices can miss rounds. `net` has the `ConsensusOperations`
-    `predict`, `train`, `mix` and `key`. JAX compiles the function, so it must use `jax.numpy`.
+    `predict`, `train`, `mix`, `gather` and `key`. JAX compiles the function, so it must use `jax.numpy`.
 
     Each further parameter becomes a keyword and a flag, as in `ddjax.method`. A parameter `consensus_step_size` gets
     the round's value of that setting. The functions `state` and `draw` may name these parameters after their own.
@@ -101,15 +101,17 @@ def consensus_rule(
     Args:
       function: the rule, if the decorator has no arguments.
       state: names of tables `[N, R, K]` that start at zero, as in `"c d"`, or a function `(uniform) → dict` that
-        returns initial tables `[N, R, …]`. `uniform` `[N, R, K]` is `1 / K`, or 0 in regression.
+        returns initial tables `[N, R, …]`. `uniform` `[N, R, K]` is `1 / K`, or 0 in regression. The function may
+        also name `data`, which has the private examples `x` and `y` `[N, n, …]`, the `mask` `[N, n]` of those that are
+        no padding, and the `reference` set `[R, …]`. A run with differential privacy refuses such a rule.
       draw: `(key, round, size, count) → [count]`, the distinct indices of the round's examples, which are taken modulo
         `size`. Here, `size` is `R`, and `count` is `b`. By default, the examples are drawn at random.
       tracks_mean: whether the rule relies on mixing to preserve the mean over devices. If so, a run refuses mixers
         that do not, and warns of directed graphs that mix slowly.
       handles_unknown: whether the rule heeds `net.known`; otherwise, a run refuses `reference_known` below 1.
       sends_probabilities: whether every array that the rule sends is an estimate of soft decisions. If so, the arrays
-        are compressed as those of the built-in rules, which need fewer bits. Such a rule must also declare
-        `tracks_mean` if it relies on the mean.
+        are compressed as those of the built-in rules, which need fewer bits, and attackers forge them directly.
+        Otherwise, attackers falsify their predictions. With it, declare `tracks_mean` if the rule relies on the mean.
 
     Returns:
       A value for the setting `consensus`. It is also registered under the name of the function.

@@ -88,6 +88,9 @@ class PlotSettings(_CurveSettings):
         section="Figure",
         is_main=True,
     )
+    include: tuple = setting(
+        (), "For --clock, a Python file that the runs were given; repeat the flag for several files.", section="Figure"
+    )
     partition: bool = setting(
         False,
         "Draw the data partition of one run: the class distribution on each device.",
@@ -112,6 +115,8 @@ def _run_plots(command_line: CommandLine) -> None:
         raise InputError(f"usage: {line} FIGURE.png RUN_DIR..., or {line} --network FIGURE.png RUN_DIR")
     if len(kinds) > 1:
         raise InputError(f"--{kinds[0]} and --{kinds[1]} are different figures; give only one of them")
+    if settings.include and not settings.clock:
+        raise InputError("--include is only for --clock; leave it out")
     figure = Path(arguments[0])
     find_figure_format(figure)
     runs = [download_folder(run, r"[^/]*\.(csv|json)") for run in arguments[1:]]
@@ -127,7 +132,7 @@ def _run_plots(command_line: CommandLine) -> None:
             )
         _draw_curves(figure, arguments[1:], command_line.take(_CurveSettings))
     else:
-        plot(figure, runs, settings.clock, say=print)
+        plot(figure, runs, settings.clock, say=print, include=settings.include)
     print(f"written to {figure}")
 
 

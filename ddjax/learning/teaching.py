@@ -38,8 +38,7 @@ def predict_for_training(
     def decide_and_record(objective: DeviceObjective, x: jax.Array, carry: tuple, device: Device) -> tuple:
         return carry, objective.record_pass(device.params, x)
 
-    params = [device.params for device in devices]
-    if len(jax.tree.leaves(without_statistics(params))) < len(jax.tree.leaves(params)):
+    if _have_statistics(devices):
         return map_devices(senders, decide, (x, key), devices)[1], options
     objectives = [_find_reusing_objective(population, group.learner) for group in population.groups]
     if not (all(objectives) and unstable.eval_jaxpr.find()):
@@ -49,6 +48,26 @@ def predict_for_training(
         _, (decisions, keywords["recorded"]) = group.map(partial(decide_and_record, objective), x, (), stacked)
         parts.append(decisions)
     return jnp.concatenate(parts), options
+
+
+def compute_logits_for_training(
+    population: Population, key: jax.Array, devices: tuple[Device, ...], x: jax.Array
+) -> jax.Array:
+    """Return the logits `[N, b, K]` of the soft decisions that `predict_for_training` gives."""
+    senders = proxy_population(population)
+    devices = get_proxies(devices)
+
+    def compute(learner: Learner, shared: tuple, device: Device, n: jax.Array) -> tuple[Device, jax.Array]:
+        return device, learner.training_outputs(device.params, *shared)
+
+    if _have_statistics(devices):
+        return map_devices(senders, compute, (x, key), devices)[1]
+    return senders.outputs(devices, x)
+
+
+def _have_statistics(devices: tuple[Device, ...]) -> bool:
+    params = [device.params for device in devices]
+    return len(jax.tree.leaves(without_statistics(params))) < len(jax.tree.leaves(params))
 
 
 def _find_reusing_objective(population: Population, learner: Learner) -> Any:

@@ -9,7 +9,7 @@ algorithms follow from `declare_contractive` and `declare_unbiased`.
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -105,6 +105,26 @@ def get_variance(compressor: Compressor) -> Any:
     return getattr(compressor, "variance", None)
 
 
+def has_trait(compressor: Compressor, trait: Literal["entrywise", "for_classes"]) -> bool:
+    """Return whether a compressor rounds each entry, given the message's range, or takes the last axis for classes."""
+    return getattr(compressor.compress, "trait", "") == trait
+
+
+def _with_trait(compress: Callable, trait: str) -> Callable:
+    vars(compress)["trait"] = trait
+    return compress
+
+
+def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
+    """Return a compressor for classes that leaves messages of another width than `classes` uncompressed."""
+
+    def choose(shape: tuple[int, ...]) -> Compressor:
+        return compressor if shape[-1] == classes else identity()
+
+    compress = _with_trait(lambda key, x: choose(x.shape).compress(key, x), "for_classes")
+    return Compressor(compress, lambda shape: choose(shape).message_bytes(shape))
+
+
 def number_bytes() -> int:
     """Return the size in bytes of an uncompressed number."""
     return working_dtype().itemsize
@@ -112,7 +132,7 @@ def number_bytes() -> int:
 
 def identity() -> Compressor:
     """Leave the message unchanged."""
-    return Compressor(lambda key, x: x, lambda shape: number_bytes() * math.prod(shape))
+    return Compressor(_with_trait(lambda key, x: x, "entrywise"), lambda shape: number_bytes() * math.prod(shape))
 
 
 def float16() -> Compressor:
@@ -121,7 +141,7 @@ def float16() -> Compressor:
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
         return round_to_dtype(jnp.clip(x, -65504, 65504), jnp.float16).astype(x.dtype)
 
-    return Compressor(compress, lambda shape: 2 * math.prod(shape))
+    return Compressor(_with_trait(compress, "entrywise"), lambda shape: 2 * math.prod(shape))
 
 
 def uint8() -> Compressor:
@@ -136,7 +156,7 @@ def uint8() -> Compressor:
         step = jnp.maximum((high - low) / 255, jnp.finfo(x.dtype).tiny)
         return low + jnp.round((x - low) / step) * step
 
-    return Compressor(compress, lambda shape: math.prod(shape) + 2 * number_bytes())
+    return Compressor(_with_trait(compress, "entrywise"), lambda shape: math.prod(shape) + 2 * number_bytes())
 
 
 def round_to_bits(bits: int) -> Compressor:
@@ -149,7 +169,9 @@ def round_to_bits(bits: int) -> Compressor:
         level = jnp.floor((x - low) / step + jax.random.uniform(key, x.shape, x.dtype))
         return low + jnp.minimum(level, top) * step
 
-    rounding = Compressor(compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes())
+    rounding = Compressor(
+        _with_trait(compress, "entrywise"), lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes()
+    )
     # The errors span two steps. From 2 bits on, the message spans at least three, so the errors shrink.
     return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2, lambda size: bits > 1)
 
@@ -173,7 +195,7 @@ def top_classes(k: int) -> Compressor:
         # The remaining mass is sent too, because an estimate may lie outside the simplex.
         return math.prod(shape[:-1]) * (k * (number_bytes() + _index_bytes(shape[-1])) + number_bytes())
 
-    return Compressor(compress, message_bytes)
+    return Compressor(_with_trait(compress, "for_classes"), message_bytes)
 
 
 def top_k(part: float) -> Compressor:
@@ -326,7 +348,8 @@ def _pass_derivatives(build: Callable[[], Compressor]) -> Callable[[], Compresso
     @functools.wraps(build)
     def build_straight_through() -> Compressor:
         fine = build()
-        return fine._replace(compress=lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
+        compress = _with_trait(lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x), "entrywise")
+        return fine._replace(compress=compress)
 
     return build_straight_through
 

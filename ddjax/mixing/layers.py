@@ -48,3 +48,14 @@ def replace_layer(mixer: Mixer, role: Role, replace: Callable[[Layer], Mixer]) -
     if layer.role == role:
         return replace(layer)
     return layer.wrap(replace_layer(layer.inner, role, replace), *layer.arguments)
+
+
+def declare_plain_mean(mixer: Mixer) -> Mixer:
+    """Record that a mixer's new function `mix` only averages what the neighbours send, or what a server receives."""
+    vars(mixer.mix)["is_plain_mean"] = True
+    return mixer
+
+
+def is_plain_mean(mixer: Mixer) -> bool:
+    """Return whether a mixer has the function `mix` that `declare_plain_mean` got."""
+    return hasattr(mixer.mix, "is_plain_mean")

@@ -13,7 +13,7 @@ from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.inboxes import apply_rule
-from ddjax.mixing.layers import record_layer
+from ddjax.mixing.layers import declare_plain_mean, record_layer
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, flatten_stacked, select_devices, unflatten_stacked
@@ -77,7 +77,7 @@ def server(compressor: Compressor | None = None) -> Mixer:
     traits = {"central", "compressed"} if compressor else {"central"}
     mixer = Mixer(init, mix, message_bytes, name="server", weights="links", traits=traits)
     if not compressor:
-        return mixer
+        return declare_plain_mean(mixer)
     return record_layer(mixer, "compression", lambda _, other: server(other), server(), compressor)
 
 

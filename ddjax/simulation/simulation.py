@@ -32,7 +32,7 @@ from ddjax.simulation.programs import Program
 from ddjax.simulation.set_scores import add_set_scores
 from ddjax.simulation.timing import Timing
 from ddjax.stacked import tree_shapes
-from ddjax.types import Algorithm, Info, Problem, Traffic
+from ddjax.types import NAN_TARGETS, Algorithm, Info, Problem, Traffic
 
 ProgramName = Literal["init", "begin", "advance", "measure"]
 _ACCURATE_STEPS = 1000  # up to which plain sums in float32 keep five digits
@@ -97,6 +97,8 @@ class Totals(NamedTuple):
         if (failed := np.asarray(self.failed)).any():
             device = int(failed.argmax())
             level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
+            if np.asarray(self.info.distillation_loss)[device] == NAN_TARGETS:
+                raise DivergedError(int(round), device, has_nan_targets=True)
             if not np.isfinite(level):
                 is_first_step = int(round) == 1 and np.asarray(self.info.steps)[device] == 1
                 raise DivergedError(int(round), device, is_untrained=is_first_step)

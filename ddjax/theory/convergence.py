@@ -81,7 +81,7 @@ def measure_distillation(
         return mixer.mix(key, x, MixerState(), problem.network.at_round(key, state.round))[0]
 
     if algorithm and "_find_targets" in algorithm.extras and hasattr(state, "tables"):
-        estimates = algorithm.extras["_find_targets"](state, s, mix)
+        estimates = algorithm.extras["_find_targets"](state, problem, s, mix)
         predicts_first = algorithm.extras["_rule_outline"](problem).predicts_first
     elif getattr(state, "other_tables", None):
         raise InputError("measure_distillation needs the argument `algorithm` for this consensus rule")

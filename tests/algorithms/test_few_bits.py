@@ -45,7 +45,10 @@ def declare_rule(**attributes):
     ("settings", "remedy"),
     [
         ({"compressor": "bits:1"}, "bits:2, or bits:1 with --consensus=neighbors"),
+        ({"compressor": "bits:2"}, ""),
+        ({"compressor": "bits:2", "models": "mlp"}, "bits:3"),
         ({"compressor": "bits:1", "consensus": "neighbors"}, ""),
+        ({"compressor": "bits:2", "algorithm": "augmented_distillation"}, "--distillation_weight=2"),
         ({"compressor": "sign", "algorithm": "server_distillation"}, "bits:1"),
         ({"compressor": "sign", "mixing": "choco"}, ""),
         ({"compressor": "top_classes:1"}, ""),
@@ -59,5 +62,5 @@ def declare_rule(**attributes):
 def test_a_weak_combination_names_one_that_works(settings, remedy):
     if isinstance(attributes := settings.get("consensus"), dict):
         settings = settings | {"consensus": declare_rule(**attributes)}
-    texts = [text for text in describe_weaknesses(build(**DIGITS, **settings)) if "--compressor" in text]
+    texts = [text for text in describe_weaknesses(build(**DIGITS | settings)) if "--compressor" in text]
     assert [remedy in text for text in texts] == [True] * bool(remedy)

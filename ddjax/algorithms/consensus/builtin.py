@@ -72,7 +72,7 @@ def _check_step_size(zeta: float, mixer: Mixer, network: Network) -> None:
 
 
 def _register(function: Callable, **attributes: Any) -> None:
-    CONSENSUS.add(make_rule(function, sends_probabilities=True, **attributes))
+    CONSENSUS.add(make_rule(function, sends_probabilities=True, needs_checks=False, **attributes))
 
 
 _register(

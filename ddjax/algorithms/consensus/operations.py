@@ -1,19 +1,20 @@
-"""The arguments `s` and `net` of a consensus rule, and a dry run that shows what a rule does with them."""
+"""The arguments `s` and `net` of a consensus rule, and its initial tables."""
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
+from ddjax.algorithms.consensus.gathering import SentArray
+from ddjax.algorithms.consensus.rule import DATA, ConsensusRule, call_with_parameters
 from ddjax.backend import unstable
-from ddjax.backend.eager import infer_shapes
 from ddjax.backend.mistakes import locate_function
 from ddjax.errors import InputError
-from ddjax.types import working_dtype
+from ddjax.stacked import expand_like
+from ddjax.types import Problem, working_dtype
 
 Tables = dict[str, jax.Array]
 
@@ -32,12 +33,18 @@ class ConsensusOperations:
         self._key = key
         self._trace = _identify_trace()
         self._calls: list[str] = []
+        self._arrays: list[SentArray] = []
         self._targets: Any = None
+        self._weights: Any = None
 
-    def predict(self) -> jax.Array:
-        """Compute the devices' current soft decisions `[N, b, K]` on the round's examples."""
+    def predict(self, logits: bool = False) -> jax.Array:
+        """Compute the devices' current soft decisions `[N, b, K]` on the round's examples.
+
+        Args:
+          logits: whether to return the models' outputs instead, before the temperature and the softmax.
+        """
         self._record("predict")
-        return self._predict()
+        return self._predict(logits)
 
     def train(self, targets: jax.Array, mask: Any = None) -> jax.Array:
         """Take the local steps of the round; a rule calls this exactly once.
@@ -45,7 +52,8 @@ class ConsensusOperations:
         Args:
           targets: `[N, b, K]` distillation targets. In classification, they are clipped to [0, 1].
           mask: `[b, 1]` or `[N, b, 1]` Booleans, or weights between 0 and 1. A device's distillation loss is the
-            weighted sum over the examples, divided by the sum of the weights or by 1, whichever is larger.
+            weighted sum over the examples, divided by the sum of the weights or by 1, whichever is larger. A target
+            with the weight 0 does not matter, even if it is NaN.
 
         Returns:
           The soft decisions `[N, b, K]` from the forward pass of the last step.
@@ -53,10 +61,11 @@ class ConsensusOperations:
         self._record("train")
         self._targets = _broadcast(self._rule, "the targets", targets, self._shape).astype(working_dtype())
         is_constant = isinstance(mask, np.ndarray) and mask.shape == (self._shape[1], 1)
-        if mask is None or (is_constant and (mask == 1).all()):  # such as `s.seen` with a uniform start
-            return self._train(self._targets, None)
-        weights = _broadcast(self._rule, "the mask", mask, (*self._shape[:2], 1))
-        return self._train(self._targets, weights[..., 0].astype(working_dtype()))
+        if mask is not None and not (is_constant and (mask == 1).all()):  # such as `s.seen` with a uniform start
+            weights = _broadcast(self._rule, "the mask", mask, (*self._shape[:2], 1))
+            self._targets = jnp.where(weights == 0, 1 / self._shape[-1], self._targets)
+            self._weights = weights[..., 0].astype(working_dtype())
+        return self._train(self._targets, self._weights)
 
     def mix(self, *arrays: jax.Array, when: Any = None) -> Any:
         """Combine each array `[N, b, …]` over the devices with the run's mixer, and count the bytes.
@@ -69,17 +78,41 @@ class ConsensusOperations:
           The mixed array, or a tuple of them if there are several.
         """
         self._record("mix")
-        rows = self._shape[:2]
-        if not arrays or any(getattr(array, "shape", ())[:2] != rows for array in arrays):
-            got = ", ".join(map(_describe, arrays)) or "nothing"
-            raise _make_error(self._rule, f"net.mix takes arrays whose shapes begin with {[*rows]}, got {got}")
+        messages = self._flatten_rows("mix", arrays)
         if np.shape(when):
             raise _make_error(self._rule, f"`when` must be one Boolean for all devices, got {_describe(when)}")
         results = []
-        for array in arrays:
-            message = jnp.asarray(array, working_dtype()).reshape(*rows, -1)
+        for array, message in zip(arrays, messages, strict=True):
+            self._arrays.append(SentArray(message.shape[-1]))
             results.append(self._mix(message, when).reshape(array.shape))
         return results[0] if len(results) == 1 else tuple(results)
+
+    def gather(self, x: jax.Array, send: Any = None) -> tuple[jax.Array, jax.Array]:
+        """Send an array `[N, b, …]`, count the bytes, and return the single messages in place of their mean.
+
+        Args:
+          x: what the devices send. Receivers get what the run's compressor makes of it.
+          send: Booleans that mark the rows to send; only these cost bytes. All devices know a mask `[b, 1]`. A mask
+            `[N, b, 1]` is each device's own choice, and adds one bit per example to a message.
+
+        Returns:
+          The values `[N, d, b, …]` that each device has, its own first, and their weights `[N, d, b, 1]` in the mixing
+          matrix. `d` exceeds the largest number of neighbours. A row that was not sent or did not arrive has the value
+          0 and the weight 0. At a server, the shapes are `[1, N, b, …]` and `[1, N, b, 1]`, and each device pays for an
+          uncompressed answer of the size of `x`, without the rows that nobody sent.
+        """
+        self._record("gather")
+        (message,) = self._flatten_rows("gather", [x])
+        array = SentArray(message.shape[-1], is_gathered=True)
+        if send is not None:
+            is_own = np.ndim(send) == 3 and len(send) > 1
+            array = dataclasses.replace(array, rows="own" if is_own else "shared")
+            send = _broadcast(self._rule, "`send`", send, (*self._shape[:2], 1))
+            if send.dtype != bool:
+                raise _make_error(self._rule, f"`send` must hold Booleans, got {send.dtype}")
+        self._arrays.append(array)
+        values, weights = self._gather(message, send)
+        return values.reshape(*values.shape[:2], *x.shape[1:]), weights
 
     def key(self) -> jax.Array:
         """Return a new random key."""
@@ -89,16 +122,27 @@ class ConsensusOperations:
     def _record(self, operation: str) -> None:
         if _identify_trace() != self._trace:
             problem = f"net.{operation} does not work within a JAX transformation, such as lax.cond or vmap"
-            raise _make_error(self._rule, f"{problem}; use the arguments `when` and `mask`, or a Python loop")
+            raise _make_error(self._rule, f"{problem}; use the arguments `when`, `send` and `mask`, or a Python loop")
         self._calls.append(operation)
 
-    def _predict(self) -> jax.Array:
+    def _flatten_rows(self, operation: str, arrays: Sequence[jax.Array]) -> list[jax.Array]:
+        """Return the arrays `[N, b, …]` that an operation sends as messages `[N, b, w]`."""
+        rows = self._shape[:2]
+        if not arrays or any(getattr(array, "shape", ())[:2] != rows for array in arrays):
+            got = ", ".join(map(_describe, arrays)) or "nothing"
+            raise _make_error(self._rule, f"net.{operation} takes arrays whose shapes begin with {[*rows]}, got {got}")
+        return [jnp.asarray(array, working_dtype()).reshape(*rows, -1) for array in arrays]
+
+    def _predict(self, logits: bool) -> jax.Array:
         raise NotImplementedError
 
     def _train(self, targets: jax.Array, weights: jax.Array | None) -> jax.Array:
         raise NotImplementedError
 
     def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
+        raise NotImplementedError
+
+    def _gather(self, message: jax.Array, send: jax.Array | None) -> tuple[jax.Array, jax.Array]:
         raise NotImplementedError
 
     def _apply(self, parameters: Mapping[str, Any], rows: Tables, round: jax.Array, seen: Any) -> Tables:
@@ -139,86 +183,38 @@ class _Variables:
         raise _make_error(self._rule, f"s cannot be changed; return dict({name}=…)")
 
 
-class _DryRun(ConsensusOperations):
-    """Operations of devices that keep their soft `decisions`, and whose messages go through the function `mix`."""
-
-    def __init__(self, rule: ConsensusRule, decisions: jax.Array, mix: Callable[[jax.Array], jax.Array]):
-        super().__init__(rule, decisions.shape, jax.random.key(0))
-        self._decisions = decisions
-        self._combine = mix
-
-    def _predict(self) -> jax.Array:
-        return self._decisions
-
-    def _train(self, targets: jax.Array, weights: jax.Array | None) -> jax.Array:
-        return self._decisions
-
-    def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
-        mixed = self._combine(message)
-        return mixed if when is None else jnp.where(when, mixed, message)
-
-
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class RuleOutline:
-    """What a consensus rule does in a round.
+class _DeviceData:
+    """The argument `data` of a rule's function `state`; `ddjax.consensus_rule` documents it."""
 
-    Attributes:
-      widths: for each array that it sends, the number of values per device and example.
-      predictions: number of calls of `net.predict`.
-      mixes_first: whether it sends before the local steps.
-      predicts_first: whether it computes soft decisions before the local steps.
-      reads_seen: whether it reads `s.seen`.
-    """
-
-    widths: tuple[int, ...]
-    predictions: int
-    mixes_first: bool
-    predicts_first: bool
-    reads_seen: bool
+    x: jax.Array
+    y: jax.Array
+    mask: jax.Array
+    reference: jax.Array
 
 
-def outline_rule(rule: ConsensusRule, parameters: Mapping[str, Any], shape: tuple[int, ...], count: int) -> RuleOutline:
-    """Trace a rule on `count` rows of tables of the `shape` `[N, R, K]`; raise `InputError` for a mistake in it."""
-    widths: list[int] = []
-    calls: list[str] = []
+def _collect_data(rule: ConsensusRule, problem: Problem) -> _DeviceData:
+    if problem.protection is not None:
+        raise _make_error(
+            rule, "its tables depend on private data, which voids differential privacy; leave out --epsilon"
+        )
+    rows = problem.private_indices
+    mask = jnp.arange(rows.shape[1]) < problem.private_counts[:, None]
 
-    def note_width(message: jax.Array) -> jax.Array:
-        widths.append(message.shape[-1])
-        return message
+    def stack(pooled: jax.Array) -> jax.Array:
+        examples = pooled[rows.ravel()]
+        return jnp.where(expand_like(mask.ravel(), examples), examples, 0).reshape(*rows.shape, *examples.shape[1:])
 
-    def run() -> None:
-        uniform = jnp.ones(shape) / shape[-1]
-        rows = {name: table[:, :count] for name, table in init_tables(rule, parameters, uniform).items()}
-        net = _DryRun(rule, uniform[:, :count], note_width)
-        net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((count, 1), bool))
-        calls.extend(net._calls)
-
-    infer_shapes(run)
-    first = calls[: calls.index("train")]
-    return RuleOutline(
-        widths=tuple(widths),
-        predictions=calls.count("predict"),
-        mixes_first="mix" in first,
-        predicts_first="predict" in first,
-        reads_seen="s.seen" in calls,
-    )
+    return _DeviceData(x=stack(problem.x), y=stack(problem.y), mask=mask, reference=problem.reference[:])
 
 
-def compute_targets(
-    rule: ConsensusRule, parameters: Mapping[str, Any], state: Any, decisions: jax.Array, mix: Callable
-) -> jax.Array:
-    """Return the targets `[N, R, K]` of a round that draws all examples, given the soft `decisions` on them."""
-    net = _DryRun(rule, decisions, mix)
-    net._apply(parameters, state.tables, state.round, state.mark_seen(slice(None), decisions.shape[1]))
-    return net._targets
-
-
-def init_tables(rule: ConsensusRule, parameters: Mapping[str, Any], uniform: jax.Array) -> Tables:
+def init_tables(rule: ConsensusRule, parameters: Mapping[str, Any], uniform: jax.Array, problem: Problem) -> Tables:
     """Return the tables `[N, R, …]` of a rule before the first round, given uniform soft decisions `[N, R, K]`."""
     if isinstance(rule.state, str):
         values = dict.fromkeys(rule.state.replace(",", " ").split(), 0.0)
     else:
-        values = call_with_parameters(rule.state, parameters, uniform)
+        data = {DATA: _collect_data(rule, problem)} if rule.reads_data else {}
+        values = call_with_parameters(rule.state, {**parameters, **data}, uniform)
     if not isinstance(values, Mapping) or values.keys() & {"round", "seen"}:
         raise _make_error(rule, "`state` must give a dictionary of tables, none of which is named round or seen")
     tables = {}

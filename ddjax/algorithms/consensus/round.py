@@ -8,6 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.algorithms.consensus.channel import Channel
+from ddjax.algorithms.consensus.gathering import compress_rows, count_messages, deliver
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables
 from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
 from ddjax.algorithms.consensus.state import State
@@ -18,11 +20,14 @@ from ddjax.learning import Population, draw_without_replacement
 from ddjax.learning.augmentation import augment_reference
 from ddjax.learning.draws import RoundKeys
 from ddjax.learning.supervised import with_separate_passes
-from ddjax.learning.teaching import predict_for_training, weigh_targets
-from ddjax.types import Info, Mixer, Problem, Traffic
+from ddjax.learning.teaching import compute_logits_for_training, predict_for_training, weigh_targets
+from ddjax.mixing.byzantine import apply_attack
+from ddjax.stacked import select_devices
+from ddjax.types import NAN_TARGETS, Info, Problem, Traffic
 
 FURTHER_ARRAY = ", array "  # stands between a kind of message and the number of a rule's array
 _CHECKED_DRAWS = 100
+_LEAST_FALSE_PROBABILITY = 1e-6  # which keeps the logits of a one-hot lie finite
 # Beyond these sizes, numbers have exploded: the target for a probability, and a table relative to the soft decisions.
 _LARGEST_TARGET, _LARGEST_ENTRY = 1e3, 1e9
 
@@ -35,7 +40,7 @@ class Round(ConsensusOperations):
         rule: ConsensusRule,
         parameters: Mapping[str, Any],
         population: Population,
-        mixer: Mixer,
+        channel: Channel,
         keys: RoundKeys,
         state: State,
         problem: Problem,
@@ -45,7 +50,7 @@ class Round(ConsensusOperations):
         super().__init__(rule, shape, jax.random.fold_in(keys.train, population.size))  # the key of no device
         self._parameters = parameters
         self._population = population
-        self._mixer = mixer
+        self._channel = channel
         self._keys = keys
         self._state = state
         self._problem = problem
@@ -56,6 +61,8 @@ class Round(ConsensusOperations):
             self.known = problem.known[:, self._rows, None]
         self._mixer_states = [state.mixer, *state.other_mixers]
         self._sent: list[Traffic] = []
+        self._answered: jax.Array | None = None  # `[N]`, if some devices may have missed the answer to `gather`
+        self._are_predictions_finite = jnp.array(True)
         self._options: list[dict[str, Any]] = [{} for _ in population.groups]
 
     def run(self) -> tuple[State, Info]:
@@ -64,6 +71,8 @@ class Round(ConsensusOperations):
         rows = {name: self._read_rows(table) for name, table in tables.items()}
         seen = self._state.mark_seen(self._rows, self._shape[1])
         changes = self._apply(self._parameters, rows, self._state.round, seen)
+        if self._answered is not None:
+            changes = select_devices(self._answered, changes, {name: rows[name] for name in changes})
         tables |= {name: self._write_rows(tables[name], values) for name, values in changes.items()}
         state = self._state.with_tables(tables)
         state = state._replace(mixer=self._mixer_states[0], other_mixers=tuple(self._mixer_states[1:]))
@@ -71,20 +80,29 @@ class Round(ConsensusOperations):
             state = state._replace(rows_unseen=state.rows_unseen.at[..., self._rows].set(False))
         # An infinite loss ends the run as diverged; the clipping of the targets would hide the explosion.
         divergence = jnp.where(self._mark_exploded(changes), jnp.inf, self._phase.distillation_loss)
+        if self._rule.needs_checks:
+            divergence = jnp.where(self._has_nan, NAN_TARGETS, divergence)
         return state, Info(self._phase.loss, divergence, self._phase.steps, join_arrays(self._sent))
 
-    def _predict(self) -> jax.Array:
-        devices = self._state.devices
-        decisions, self._options = predict_for_training(
-            self._population, self._keys.reference, devices, self._reference
-        )
-        return decisions
+    def _predict(self, logits: bool) -> jax.Array:
+        arguments = self._population, self._keys.reference, self._state.devices, self._reference
+        if logits:
+            outputs = compute_logits_for_training(*arguments)
+        else:
+            outputs, self._options = predict_for_training(*arguments)
+        self._are_predictions_finite &= jnp.isfinite(outputs).all()
+        return self._falsify(outputs, logits)
 
     def _train(self, targets: jax.Array, weights: jax.Array | None) -> jax.Array:
         population = self._population
         state = self._state
         if "predict" in self._calls:  # otherwise, a model with BatchNorm would disagree even with a copy of itself
             population = with_separate_passes(population)
+        if self._answered is not None:
+            answered = jnp.broadcast_to(self._answered[:, None], self._shape[:2]).astype(targets.dtype)
+            weights = answered if weights is None else answered * weights
+        if self._rule.needs_checks:
+            targets, weights = self._replace_nan(targets, weights)
         targets = jnp.clip(targets, *population.groups[0].learner.task.bounds)
         options = self._options
         if weights is not None:
@@ -93,15 +111,15 @@ class Round(ConsensusOperations):
         arguments = self._keys.train, state.round, state.devices, self._problem, self._reference, targets
         devices, self._phase = population.train(*arguments, mask=mask, options=options)
         self._state = state._replace(devices=devices)
-        return jnp.asarray(self._phase.soft_decisions)
+        return self._falsify(jnp.asarray(self._phase.soft_decisions), logits=False)
 
     def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
         earlier_calls = self._calls.count("mix") - 1
         key = jax.random.fold_in(self._keys.mix, earlier_calls) if earlier_calls else self._keys.mix
-        number = len(self._sent)
+        number = sum(not array.is_gathered for array in self._arrays) - 1
         mixer_state = self._mixer_states[number]
         before = mixer_state._replace(rows=jax.tree.map(self._read_rows, mixer_state.rows))
-        result = self._mixer.mix(key, message, before, self._network)
+        result = self._channel.for_mixing.mix(key, message, before, self._network)
         if when is not None:
             silence = message, before, jax.tree.map(jnp.zeros_like, result[2])
             result = jax.tree.map(partial(jnp.where, when), result, silence)
@@ -109,6 +127,46 @@ class Round(ConsensusOperations):
         self._mixer_states[number] = after._replace(rows=jax.tree.map(self._write_rows, mixer_state.rows, after.rows))
         self._sent.append(sent)
         return mixed
+
+    def _gather(self, message: jax.Array, send: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+        mixer = self._channel.for_gathering
+        attack_key, key = jax.random.split(self._make_key(len(self._calls)))
+        sent = message
+        if self._rule.sends_probabilities and (attack := self._channel.attack):
+            sent = apply_attack(*attack, attack_key, message, self._state.round)
+        decoded = compress_rows(mixer, key, sent, send)
+        rows = jnp.ones((*self._shape[:2], 1), bool) if send is None else send
+        self._sent.append(count_messages(mixer, self._arrays[-1], self._network, rows))
+        is_central = "central" in mixer.traits
+        if is_central:
+            self._answered = self._network.reached
+        return deliver(self._network, is_central, message, decoded, send)
+
+    def _falsify(self, outputs: jax.Array, logits: bool) -> jax.Array:
+        """Let Byzantine devices attack through their predictions, if the rule's messages may be in other units."""
+        if self._rule.sends_probabilities or not self._channel.attack:
+            return outputs
+        lie, liars = self._channel.attack
+        task = self._population.groups[0].learner.task
+        key = self._make_key(0)  # all calls of a round tell the same lie
+        if not (logits and task.has_logits):
+            return apply_attack(lie, liars, key, outputs, self._state.round)
+        decisions = apply_attack(lie, liars, key, task.decision(outputs, 1.0), self._state.round)
+        return select_devices(liars, jnp.log(jnp.maximum(decisions, _LEAST_FALSE_PROBABILITY)), outputs)
+
+    def _make_key(self, number: int) -> jax.Array:
+        """Return a key that neither `net.key` nor `net.mix` uses."""
+        return jax.random.fold_in(jax.random.fold_in(self._key, 0), number)
+
+    def _replace_nan(self, targets: jax.Array, weights: jax.Array | None) -> tuple[jax.Array, jax.Array | None]:
+        """Note which devices get NaN from the rule, and return finite targets and weights, which spare the models."""
+        is_nan = jnp.isnan(targets).any(-1) & self.known[..., 0]
+        if weights is not None:
+            is_nan = (is_nan & (weights != 0)) | jnp.isnan(weights)
+            weights = jnp.nan_to_num(weights)
+        self._has_nan = is_nan.any(-1) & self._are_predictions_finite
+        is_replaced = jnp.isnan(targets) & self._are_predictions_finite
+        return jnp.where(is_replaced, 1 / self._shape[-1], targets), weights
 
     def _mark_exploded(self, rows: Tables) -> jax.Array:
         """Return `[N]` whether a device's targets or its new `rows` are far beyond the range of soft decisions."""

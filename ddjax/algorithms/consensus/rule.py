@@ -17,6 +17,7 @@ from ddjax.registry import ConfiguredEntry
 from ddjax.types import Mixer, Problem
 
 STEP_SIZE = "consensus_step_size"
+DATA = "data"
 # On a directed graph with a smaller spectral gap, tracking amplifies the waves that travel around its cycles.
 _SMALLEST_DIRECTED_GAP = 0.15
 
@@ -29,6 +30,7 @@ class ConsensusRule(ConfiguredEntry):
       check_step_size: `(ζ of the first round, mixer, network)`, which raises `InputError` if `ζ` is unstable.
       for_any_mixer: replaces `function` if `check_step_size` cannot know the limit of the mixer.
       follows_start: whether `s.seen` is always true in a population with a `uniform_start`.
+      needs_checks: whether its targets may be NaN or no probabilities; the built-in rules save the time of the checks.
     """
 
     function: Callable
@@ -40,6 +42,15 @@ class ConsensusRule(ConfiguredEntry):
     check_step_size: Callable[[float, Mixer, Network], None] | None = None
     for_any_mixer: Callable | None = None
     follows_start: bool = False
+    needs_checks: bool = True
+
+    @property
+    def reads_data(self) -> bool:
+        """Whether the function `state` takes the devices' data, and not a parameter of the rule named `data`."""
+        if not callable(self.state) or DATA in self.settings:
+            return False
+        _, *parameters = inspect.signature(self.state).parameters.values()
+        return any(item.name == DATA and item.default is item.empty for item in parameters)
 
     def adapt_to(self, mixer: Mixer) -> "ConsensusRule":
         """Return the rule in the form that suits a mixer; raise `InputError` if there is none."""
@@ -102,8 +113,10 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     if attributes.get("sends_probabilities"):  # only then, so that stored rules keep their digests
         build = partial(build, "sends_probabilities")
     rule = ConsensusRule(name, build, uses=uses, settings=settings, function=function, **attributes)
-    if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings)):
-        raise InputError(f'{name}: state takes names, as in "z c", or a function (uniform) → dict')
+    if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings | {DATA: DATA})):
+        raise InputError(
+            f'{name}: state takes names, as in "z c", or a function (uniform) → dict or (uniform, data) → dict'
+        )
     if not (rule.draw is None or _takes_arguments(rule.draw, 4, settings)):
         raise InputError(f"{name}: draw takes a function (key, round, size, count) → indices")
     return rule

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.algorithms import CONSENSUS
-from ddjax.algorithms.consensus.operations import RuleOutline, outline_rule
+from ddjax.algorithms.consensus.dry_runs import DryRuns, RuleOutline
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
 from ddjax.backend.footprint import matmul_flops
 from ddjax.backend.mistakes import explain_mistakes
@@ -61,9 +61,9 @@ def _outline_consensus(resolved: ResolvedSettings, problem: Problem, population:
     parameters = {argument: getattr(settings, name) for argument, name in rule.settings.items()}
     parameters[STEP_SIZE] = settings.consensus_step_size or 0.5  # the default depends on the graph, but is never 0
     size = len(problem.reference)
-    shape = population.size, size, population.outputs_count(problem)
+    count = min(settings.reference_batch_size or size, size)
     with explain_mistakes():
-        return outline_rule(rule, parameters, shape, min(settings.reference_batch_size or size, size))
+        return DryRuns(rule, population, count, settings.mixing == "server").outline(parameters, problem)
 
 
 def stage_order(resolved: ResolvedSettings, rule: RuleOutline | None = None) -> tuple[str, ...]:

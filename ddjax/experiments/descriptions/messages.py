@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from ddjax.algorithms import CONSENSUS
+from ddjax.algorithms.consensus.gathering import ANSWER, EXTRA, MASK, ROW, SentArray
 from ddjax.algorithms.consensus.round import FURTHER_ARRAY
 from ddjax.algorithms.methods.operations import COMPRESSED
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
@@ -18,7 +19,7 @@ from ddjax.experiments.formatting.units import format_bytes
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import COMPRESSORS, MIXERS
-from ddjax.mixing.compression import shrinks_messages
+from ddjax.mixing.compression import has_trait, shrinks_messages
 from ddjax.mixing.predictions import ANSWER_BITS
 from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
@@ -27,6 +28,12 @@ from ddjax.simulation.accounting import LOST
 from ddjax.types import MISSED, Traffic, working_dtype
 
 _SAMPLE, _LARGE_ERROR = 1000, 0.05  # length of a test message, and relative squared error that deserves a note
+_GATHERED = {
+    ROW: "each row of {} that is sent",
+    MASK: "one bit per example, which marks the rows of {}",
+    EXTRA: "each further byte that the compressor needs for the rows of {}",
+    ANSWER: "uncompressed answer to {}",
+}
 _DIRECTIONS = {"peer": "to a neighbour", "up": "to the server", "down": "from the server"}
 
 
@@ -129,6 +136,11 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
     quantity = "{batch} {decisions}" if entry.mixes == "soft_decisions" else entry.mixes
     if not CONSENSUS.is_builtin(settings.consensus):
         quantity = f"array {number or 1} of {settings.consensus}, on {{batch}} reference examples"
+        if array := _find_sent_array(experiment, number):
+            if array.is_gathered and kind in _GATHERED:
+                return _GATHERED[kind].format(f"array {number or 1} of {settings.consensus}")
+            if array.width != count_decisions(experiment) and _compresses_classes(settings.compressor):
+                compressed = False
     texts = {"value": quantity or "value"} | dict(entry.contents)
     contents = {name: text.format(**words) for name, text in texts.items()}
     if mixed:
@@ -148,6 +160,17 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
             compressed = kind.startswith(COMPRESSED)
     compressor = settings.compressor or mixing.usual.get(quantity, {}).get("compressor", "")
     return text + (f", compressed by {compressor}" if compressed and compressor not in ("", "identity") else "")
+
+
+def _find_sent_array(experiment: Experiment, number: str) -> SentArray | None:
+    """Return the array of the consensus rule that has this number in a kind of message; the first has none."""
+    outline = experiment.algorithm.extras.get("_rule_outline")
+    arrays = outline(experiment.problem).arrays if outline else ()
+    return arrays[int(number or 1) - 1] if arrays else None
+
+
+def _compresses_classes(spec: str) -> bool:
+    return bool(spec) and has_trait(COMPRESSORS.parse(spec).build(), "for_classes")
 
 
 def compare_with_model_size(count: int, model: int) -> str:

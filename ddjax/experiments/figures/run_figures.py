@@ -3,7 +3,7 @@
 import collections
 import csv
 import functools
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +61,7 @@ def _read_settings(folder: Path) -> dict[str, Any]:
     return _read_run_config(folder)["flags"]
 
 
-def _read_curve(folder: Path, clock: str) -> tuple[dict[str, Any], Curve]:
+def _read_curve(folder: Path, clock: str, include: Sequence[str] = ()) -> tuple[dict[str, Any], Curve]:
     """Read the record of a run and the columns of its `metrics.csv`.
 
     If `clock` names hardware profiles, the columns include the time and energy simulated for them.
@@ -75,7 +75,7 @@ def _read_curve(folder: Path, clock: str) -> tuple[dict[str, Any], Curve]:
     except (OSError, ValueError, KeyError, TypeError, IndexError):
         raise InputError(f"{str(folder)!r} holds no run (no readable metrics.csv)") from None
     if clock:
-        columns |= recompute_simulated_costs(folder, columns, clock)
+        columns |= recompute_simulated_costs(folder, columns, clock, include)
     return config, columns
 
 
@@ -158,7 +158,14 @@ def _shorten_path(path: str, paths: Collection[str]) -> str:
     return str(Path(*parts[-next(lengths, len(parts)) :])) if parts else ""
 
 
-def plot(figure: Path, runs: list[Path], clock: str = "", *, say: Callable[[str], None] | None = None) -> None:
+def plot(
+    figure: Path,
+    runs: list[Path],
+    clock: str = "",
+    *,
+    say: Callable[[str], None] | None = None,
+    include: Sequence[str] = (),
+) -> None:
     """Draw runs in one figure with several panels: the mean score as a line, the range over devices as a band.
 
     Args:
@@ -167,6 +174,7 @@ def plot(figure: Path, runs: list[Path], clock: str = "", *, say: Callable[[str]
       clock: hardware profiles for which to simulate time and energy (see `costs.recompute_simulated_costs`); empty for
         none.
       say: function that is told of corrected faults that concern a run and, with `clock`, of its time and energy.
+      include: the Python files that the runs were given, which `clock` needs to rebuild them.
 
     Raises:
       InputError: a folder holds no run, a run's time cannot be simulated for `clock`, runs have different metrics, or
@@ -175,7 +183,7 @@ def plot(figure: Path, runs: list[Path], clock: str = "", *, say: Callable[[str]
     find_figure_format(figure)
     curves = []
     for folder in runs:
-        config, columns = _read_curve(folder, clock)
+        config, columns = _read_curve(folder, clock, include)
         curves.append((config["flags"], columns))
         if not say:
             continue

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.registry import CONSENSUS
 from ddjax.data import DATASETS, PARTITIONS
 from ddjax.data.labels import join_names
 from ddjax.data.readers.folder_levels import are_owner_names
@@ -99,6 +100,10 @@ def _rounds_predictions_coarsely(run: Mapping[str, Any]) -> bool:
     names = "distillation", "server_distillation", "augmented_distillation", "dual_distillation"
     is_coarse = re.fullmatch(r"bits:[1-4]|unbiased_\w+:.*", run["compressor"] or "")
     return bool(run["algorithm"] in names and is_coarse and run["mixing"] != "choco")
+
+
+def _attacks_own_rule(run: Mapping[str, Any]) -> bool:
+    return bool(run["liars"] and run["consensus"] and run["consensus"] not in CONSENSUS.own)
 
 
 def _has_registered_inputs(run: Mapping[str, Any]) -> bool:
@@ -321,6 +326,11 @@ _CORRECTIONS[10] = [
         lambda runs: any(map(_rounds_predictions_coarsely, runs)),
         "if its consensus rule is built in or has no tables, a device added the error of an unbiased compressor to "
         "its own predictions, which cost much accuracy with few bits",
+    ),
+    (
+        lambda runs: any(map(_attacks_own_rule, runs)),
+        "if its consensus rule sends other arrays than soft decisions, attackers forged them as if they were "
+        "probabilities, which can make the rule look robust",
     ),
 ]
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,13 +60,16 @@ def describe_simulated_costs(row: Mapping[str, Any]) -> str:
     )
 
 
-def recompute_simulated_costs(folder: Path, columns: Mapping[str, np.ndarray], clock: str) -> dict[str, np.ndarray]:
+def recompute_simulated_costs(
+    folder: Path, columns: Mapping[str, np.ndarray], clock: str, include: Sequence[str] = ()
+) -> dict[str, np.ndarray]:
     """Compute the times and energies that a stored run would have had with another `--clock`.
 
     Args:
       folder: output folder of the run.
       columns: columns of its `metrics.csv`.
       clock: hardware profiles for which to simulate time and energy, such as `phones`, written as in `--clock`.
+      include: the Python files that the run was given.
 
     Returns:
       The columns `seconds_PROFILE` and `joules_PROFILE`.
@@ -77,13 +80,13 @@ def recompute_simulated_costs(folder: Path, columns: Mapping[str, np.ndarray], c
     rounds = columns["round"].astype(int).tolist()
     every = math.gcd(*rounds[:-1]) or rounds[-1] or 1  # the last round need not be a multiple
     try:
-        saved = restore_saved_settings(Settings(output_dir=str(folder), resume=True), ())
+        saved = restore_saved_settings(Settings(output_dir=str(folder), resume=True, include=tuple(include)), ())
         experiment = build_on_one(dataclasses.replace(saved, clock=clock, eval_every=every, checkpoint_every=0))
         digest = experiment.facts["digest"]
         if saved_config(folder).get("data", {}).get("digest", digest) != digest:
             raise InputError("its data or its graph have changed")
         rows = []
-        for row in dry_run_costs(experiment):
+        for row in _time_without_training(experiment):
             if row["round"] in rounds:
                 rows.append(row)
             if len(rows) == len(rounds):
@@ -93,3 +96,10 @@ def recompute_simulated_costs(folder: Path, columns: Mapping[str, np.ndarray], c
     except InputError as error:
         raise InputError(f"{str(folder)!r} cannot be timed afterwards: {error}") from None
     return {name: np.array([row[name] for row in rows]) for name in simulated_cost_labels(rows[0])}
+
+
+def _time_without_training(experiment: Experiment) -> Iterator[dict[str, Any]]:
+    try:
+        yield from dry_run_costs(experiment)
+    except InputError as error:
+        raise InputError(f"{error}; train it with --clock") from None

@@ -1,0 +1,134 @@
+"""The operation `net.gather`: the single messages that reach each device or the server, and their traffic."""
+
+import dataclasses
+import math
+from typing import Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from ddjax.errors import InputError
+from ddjax.mixing.base import compress_messages
+from ddjax.mixing.compression import Compressor, has_trait, identity, waive_contraction
+from ddjax.mixing.layers import find_layer, is_plain_mean, list_layers
+from ddjax.networks import NetworkRound
+from ddjax.networks.network import merge_inboxes
+from ddjax.types import Mixer, Traffic
+
+# Kinds of messages if only some rows are sent. The last has a single byte, and counts what else a compressor sends.
+ROW, MASK, EXTRA = "row", "mask of rows", "further byte"
+ANSWER = "answer"
+
+
+@dataclasses.dataclass(frozen=True)
+class SentArray:
+    """An array that a rule sends.
+
+    Attributes:
+      width: number of values per device and example.
+      is_gathered: whether it goes through `net.gather`, and not through `net.mix`.
+      rows: whether `all` its rows are sent, a `shared` choice of them, or each device's `own` choice.
+    """
+
+    width: int
+    is_gathered: bool = False
+    rows: Literal["all", "shared", "own"] = "all"
+
+
+def check_gathering(mixer: Mixer, array: SentArray) -> None:
+    """Raise `InputError` if gathering would bypass a part of the mixer."""
+    layers = list_layers(mixer)
+    if not is_plain_mean(layers[-1].inner if layers else mixer) or find_layer(mixer, "delay"):
+        raise InputError(f"net.gather would bypass the mixer {mixer.name}; use --mixing=average or server, or net.mix")
+    compressor = _find_compressor(mixer)
+    if array.rows != "all" and not (has_trait(compressor, "entrywise") or has_trait(compressor, "for_classes")):
+        raise InputError(
+            "net.gather cannot leave out rows with this compressor, because it treats a message as a whole; use "
+            "bits:B, uint8, float16 or top_classes:K"
+        )
+
+
+def compress_rows(mixer: Mixer, key: jax.Array, x: jax.Array, send: jax.Array | None) -> jax.Array:
+    """Return what receivers decode from the messages `x` `[N, b, w]`, if only the rows `send` `[N, b, 1]` are sent."""
+    if not find_layer(mixer, "compression"):
+        return x
+    if send is not None:  # copies of a row that is sent leave the range of the message as it is
+        first_sent = jnp.take_along_axis(x, send.argmax(1, keepdims=True), 1)
+        x = jnp.where(send, x, first_sent)
+    return compress_messages(_find_compressor(mixer), key, x)
+
+
+def deliver(
+    network: NetworkRound, is_central: bool, own: jax.Array, decoded: jax.Array, send: jax.Array | None
+) -> tuple[jax.Array, jax.Array]:
+    """Return the results of `net.gather`, given the devices' `own` values and their `decoded` messages `[N, b, w]`."""
+    if send is None:
+        send = jnp.ones((*own.shape[:2], 1), bool)
+    if is_central:
+        reached = _mark_reached(network, len(own))
+        shares = reached.astype(own.dtype) / jnp.maximum(reached.sum(), 1)
+        values, weights = decoded[None], (shares[:, None, None] * send)[None]
+    else:
+        senders, shares = merge_inboxes(network.received.inboxes())
+        values, has_arrived = (
+            network.received._map_senders(lambda x, senders: x[senders], x, senders) for x in (decoded, send)
+        )
+        if decoded is not own:
+            is_own = jnp.arange(senders.shape[1]) == 0
+            values = jnp.where(is_own[:, None, None], own[:, None], values)
+        weights = shares[..., None, None].astype(own.dtype) * has_arrived
+    return jnp.where(weights != 0, values, 0), weights
+
+
+def size_messages(mixer: Mixer, array: SentArray, count: int) -> Traffic:
+    """Return the bytes of each kind of message for a gathered array of `count` rows."""
+    compressor = _find_compressor(mixer)
+    if array.rows == "all":
+        sent = {"value": compressor.message_bytes((count, array.width))}
+        answer = {ANSWER: identity().message_bytes((count, array.width))}
+    else:
+        mask = {MASK: math.ceil(count / 8)} if array.rows == "own" else {}
+        row_bytes, extra_bytes = _split_bytes(compressor, array.width, count)
+        sent = {ROW: row_bytes} | mask | ({EXTRA: 1} if extra_bytes.any() else {})
+        answer = {ROW: identity().message_bytes((1, array.width))} | mask
+    return Traffic(up=sent, down=answer) if "central" in mixer.traits else Traffic(sent)
+
+
+def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: jax.Array) -> Traffic:
+    """Return the numbers of messages that carry the rows `send` `[N, b, 1]` of a gathered array."""
+    devices, count, _ = send.shape
+    sizes = size_messages(mixer, array, count)
+    rows = send.sum((1, 2), dtype=jnp.int32)
+    once = jnp.ones_like(rows)
+    by_sender = {ROW: rows}
+    if EXTRA in sizes.up | sizes.peer:
+        _, extra_bytes = _split_bytes(_find_compressor(mixer), array.width, count)
+        by_sender[EXTRA] = jnp.asarray(extra_bytes, jnp.int32)[rows]
+    if "central" not in mixer.traits:
+        _, senders = network.sent.pairs()
+        return Traffic({kind: network.sent.links() * by_sender.get(kind, once)[senders] for kind in sizes.peer})
+    arrived = send & _mark_reached(network, devices)[:, None, None]
+    answered = once * arrived.any(0).sum(dtype=jnp.int32)
+    up = {kind: by_sender.get(kind, once) for kind in sizes.up}
+    return Traffic(up=up, down={kind: answered if kind == ROW else once for kind in sizes.down})
+
+
+def _find_compressor(mixer: Mixer) -> Compressor:
+    layer = find_layer(mixer, "compression")
+    return waive_contraction(layer.arguments[0]) if layer else identity()
+
+
+def _mark_reached(network: NetworkRound, devices: int) -> jax.Array:
+    return jnp.ones(devices, bool) if network.reached is None else network.reached
+
+
+def _split_bytes(compressor: Compressor, width: int, count: int) -> tuple[int, np.ndarray]:
+    """Return the bytes per row, and the further bytes `[count + 1]` of a message with each number of rows.
+
+    Counting all bytes one by one would overflow the 32 bits of a count.
+    """
+    rows = np.arange(count + 1)
+    sizes = np.array([0, *(compressor.message_bytes((int(number), width)) for number in rows[1:])])
+    row_bytes = int((sizes[1:] // rows[1:]).min())
+    return row_bytes, sizes - rows * row_bytes

@@ -1,0 +1,43 @@
+"""The messages and targets of SCARLET (Azuma et al., IEEE TMC 2026), as in its authors' code.
+
+    ddjax train --include=scarlet.py --consensus=scarlet_targets --mixing=server --divergence=kl
+
+The server asks only for the examples that its cache lacks, and sharpens their mean by a power. Three things differ from
+the authors' code. Their devices distil and train in separate epochs, whereas ddjax adds the two losses. Their server
+also trains a model. And their answer has the indices and a signal for each example, but not the rows that are exactly
+`cache_duration` rounds old, which ddjax counts.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+import ddjax
+
+
+def start_empty(uniform: jax.Array) -> dict[str, jax.Array]:
+    """Return a cache, in which the round 0 marks an empty row."""
+    return {"label": uniform, "cached_in": jnp.zeros((*uniform.shape[:2], 1), int)}
+
+
+@ddjax.consensus_rule(state=start_empty)
+def scarlet_targets(s: Any, net: Any, era_exponent: float = 2.0, cache_duration: int = 50) -> dict[str, jax.Array]:
+    """Learn from cached or new soft labels; in round 0, the devices only train."""
+    if s.seen.ndim == 3:
+        raise ddjax.InputError("scarlet_targets needs all devices in every round, because their caches must agree")
+    cached_in = s.cached_in[0]  # every device has the same table
+    is_empty = cached_in == 0
+    age = s.round - cached_in
+    is_requested = (s.round > 0) & (is_empty | (age >= cache_duration))
+    theirs, weights = net.gather(net.predict(), send=is_requested)
+    sharp = (weights * theirs).sum(1) ** era_exponent
+    fresh = sharp / sharp.sum(-1, keepdims=True)
+
+    has_expired = ~is_empty & (age > cache_duration)  # such a row is used once, and is cached only at its next draw
+    net.train(jnp.where(is_empty | has_expired, fresh, s.label), mask=s.round > 0)
+    is_new = is_empty & is_requested
+    return {
+        "label": jnp.where(is_new, fresh, s.label),
+        "cached_in": jnp.where(is_new, s.round, jnp.where(has_expired, 0, cached_in)),
+    }

@@ -1,0 +1,65 @@
+"""The messages and targets of Selective-FD (Shao et al., Nature Communications 2024), as in its authors' code.
+
+    ddjax train --include=selective_fd.py --consensus=selective_fd_targets --mixing=server --divergence=cross_entropy
+
+A device reports only on the examples that resemble its own, by an estimate of a density ratio (KuLSIF). The authors
+chose the width of the kernel for standardized images of MNIST, with 5,400 per device. Their code lacks the paper's
+selector at the server, and so does this file. Two things differ from that code. Its devices take separate steps on the
+two losses, which ddjax adds. And it never draws an example that no device knows, whereas this rule masks it.
+"""
+
+from functools import partial
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+import ddjax
+
+AUXILIARY_EXAMPLES = 250
+FITTED_SHARE = 0.05  # of a device's examples; the others determine its threshold
+
+
+def compute_kernel(x: jax.Array, y: jax.Array, width: float) -> jax.Array:
+    """Return the Gaussian kernel `[n, m]` between the rows of `x` and of `y`."""
+    squared_distances = jnp.square(x).sum(1)[:, None] - 2 * x @ y.T + jnp.square(y).sum(1)
+    return jnp.exp(-squared_distances / (2 * width**2))
+
+
+def mark_familiar(x: jax.Array, mask: jax.Array, key: jax.Array, reference: jax.Array, width: float) -> jax.Array:
+    """Return `[R]` whether each reference example resembles the private examples `x` of one device."""
+    shape = AUXILIARY_EXAMPLES, x.shape[1]
+    auxiliary = jax.random.uniform(key, shape, minval=reference.min(), maxval=reference.max())
+    penalty = AUXILIARY_EXAMPLES**-0.5
+    fitted_count = jnp.maximum((FITTED_SHARE * mask.sum()).astype(int), 1)
+    is_fitted = jnp.arange(len(x)) < fitted_count
+
+    def compute_similarity(points: jax.Array) -> jax.Array:
+        return compute_kernel(points, x, width) @ is_fitted / fitted_count / penalty
+
+    system = compute_kernel(auxiliary, auxiliary, width) / AUXILIARY_EXAMPLES + penalty * jnp.eye(AUXILIARY_EXAMPLES)
+    alpha = -system @ compute_similarity(auxiliary) / AUXILIARY_EXAMPLES  # the authors multiply, and do not solve
+
+    def estimate_ratio(points: jax.Array) -> jax.Array:
+        return compute_kernel(points, auxiliary, width) @ alpha + compute_similarity(points)
+
+    threshold = jnp.nanquantile(jnp.where(mask & ~is_fitted, estimate_ratio(x), jnp.nan), 0.25)
+    return estimate_ratio(reference) > threshold
+
+
+def select_examples(uniform: jax.Array, data: Any, kernel_width: float) -> dict[str, jax.Array]:
+    """Return the table `[N, R, 1]` of the examples on which each device reports."""
+    private = data.x.reshape(*data.mask.shape, -1)
+    reference = data.reference.reshape(len(data.reference), -1)
+    keys = jax.random.split(jax.random.key(0), len(private))
+    mark = partial(mark_familiar, reference=reference, width=kernel_width)
+    return {"knows": jax.lax.map(lambda device: mark(*device), (private, data.mask, keys))[..., None]}
+
+
+@ddjax.consensus_rule(state=select_examples)
+def selective_fd_targets(s: Any, net: Any, kernel_width: float = 5.0) -> dict[str, jax.Array]:
+    """Learn from the mean soft decision of the devices that know an example."""
+    theirs, weights = net.gather(net.predict(), send=s.knows)
+    total = weights.sum(1)
+    net.train((weights * theirs).sum(1) / total, mask=total > 0)
+    return {}
