@@ -97,7 +97,7 @@ def parameter_exchange(population: Population, mixer: Mixer, every: int) -> Para
 
         def skip_exchange():
             no_messages = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), jax.eval_shape(exchange)[2])
-            return params_before, states, no_messages
+            return params_before, tuple(states), no_messages
 
         params_before = tuple(stacked.params for stacked in devices)
         # Everything that passes through `lax.cond` is copied in every round, so optimizer states stay outside.
