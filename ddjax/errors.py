@@ -55,6 +55,10 @@ class DivergedError(FloatingPointError):
         self.round, self.device, self._reason = round, device, reason
         self.advise(["learning_rate"])
 
+    def __reduce__(self) -> tuple:
+        # By default, unpickling would pass the message to the constructor.
+        return type(self), (self.round, self.device), vars(self) | {"args": self.args}
+
     def advise(self, settings: Sequence[str]) -> None:
         """Change the error message so that it suggests smaller values for the hyperparameters named in `settings`.
 

@@ -15,7 +15,9 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
+
+import cloudpickle
 
 from ddjax.deprecated.calls import assign_entry, call_entry, read_own_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
@@ -223,6 +225,21 @@ class ConfiguredEntry(Entry):
         """Names of the experiment settings whose values are passed to `build`."""
         return *self.settings.values(), *(name for name in self.declared if name not in self.settings)
 
+    def __reduce__(self) -> tuple:
+        # `pickle` finds a function by its name, but a decorator has given that name to the entry.
+        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.init}
+        return _unpickle_entry, (type(self), cloudpickle.dumps(fields))
+
+    def __copy__(self) -> Self:
+        return dataclasses.replace(self)
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        return self
+
+
+def _unpickle_entry(kind: type[Entry], fields: bytes) -> Entry:
+    return kind(**pickle.loads(fields))
+
 
 E = TypeVar("E", bound=Entry)
 
@@ -333,11 +350,9 @@ def _pack_entry(named: NamedObject) -> Entry | bytes:
         pickle.Pickler(_Discard(), pickle.HIGHEST_PROTOCOL).dump(named.entry)
         return named.entry
     try:
-        import cloudpickle  # optional; it also pickles local functions, such as those of an Optax optimizer
-
-        return cloudpickle.dumps(named.entry)
+        return cloudpickle.dumps(named.entry)  # which also pickles local functions, such as those of an Optax optimizer
     except Exception as error:
-        reason = "install cloudpickle" if isinstance(error, ImportError) else " ".join(str(error).split())
+        reason = " ".join(str(error).split())
         raise InputError(
             f"the {named.registry.kind} {named.entry.name!r} cannot be pickled ({reason}); pass this object in the "
             "process that needs it"

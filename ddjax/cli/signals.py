@@ -34,6 +34,9 @@ class Interrupted(KeyboardInterrupt):
         super().__init__()
         self.number, self.hint = number, _state.hint
 
+    def __reduce__(self) -> tuple:
+        return type(self), (self.number,), vars(self)
+
 
 class _State:
     """State that the signal handlers share with the running command.

@@ -74,6 +74,10 @@ class _Module(types.ModuleType):
         old = f"{self.__name__}.{name}".removeprefix("ddjax.")
         return importlib.import_module(f"ddjax.{old}") if _find_next_module(old) else _resolve(old)
 
+    def __reduce__(self) -> tuple:
+        """Pickle the module by its name, as cloudpickle does with modules of the ordinary type."""
+        return importlib.import_module, (self.__name__,)
+
 
 class _CallableModule(_Module):
     """Callable module whose name belonged to a function in ddjax 0.1; a call is forwarded to that function."""
@@ -91,9 +95,6 @@ class _ConvergenceModule(_Module):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return self.__wrapped__(*args, **kwargs)
-
-    def __reduce__(self) -> tuple:
-        return importlib.import_module, (self.__name__,)
 
 
 class _SourceLoader(SourceFileLoader):

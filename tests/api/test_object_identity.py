@@ -45,16 +45,12 @@ def test_settings_keep_their_objects(duplicate):
     np.testing.assert_equal(*(ddjax.load_dataset(data).x_train for data in (restored.dataset, (X, Y))))
 
 
-def test_a_pickle_keeps_local_functions_or_refuses(monkeypatch):
-    pytest.importorskip("cloudpickle")
+def test_a_pickle_keeps_local_functions_or_refuses():
     settings = Settings(optimizer=optax.sgd(0.5))
     optimizer = OPTIMIZERS[repickle(settings).optimizer].build(0)
     assert optimizer.update(2.0, optimizer.init(0.0))[0] == -1
     with pytest.raises(ddjax.InputError, match=r"model 'lambda' cannot be pickled.*lock"):
         pickle.dumps(Settings(models=lambda rngs, lock=threading.Lock(): mlp(rngs)))  # noqa: B008
-    monkeypatch.setitem(sys.modules, "cloudpickle", None)
-    with pytest.raises(ddjax.InputError, match="install cloudpickle"):
-        pickle.dumps(settings)
 
 
 def test_a_registered_component_does_not_come_back_as_the_builtin_one():
