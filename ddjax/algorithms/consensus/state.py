@@ -83,6 +83,8 @@ class State(_Fields):
     def __new__(cls, *args: Any, **kwargs: Any) -> "State":
         """Make a state from its fields; it gets the other attributes of the state from which `exchange` comes."""
         fields = _Fields(*args, **kwargs)
+        if not isinstance(fields.exchange, tuple):  # as in the `in_axes` of `vmap`
+            return super().__new__(cls, *fields)
         exchange = _Exchange(fields.exchange)
         vars(exchange).update(getattr(fields.exchange, "__dict__", {}))
         state = super().__new__(cls, *fields._replace(exchange=exchange))
@@ -120,7 +122,8 @@ class State(_Fields):
     def tree_flatten_with_keys(self) -> tuple[list[tuple[Any, Any]], tuple[str, ...]]:
         """Return the attributes and their names, for JAX."""
         values = {name: getattr(self, name) for name in (*self._fields, *State.__annotations__)}
-        values["exchange"] = tuple(self.exchange)
+        if isinstance(self.exchange, _Exchange):
+            values["exchange"] = tuple(self.exchange)
         return [(jax.tree_util.GetAttrKey(name), value) for name, value in values.items()], tuple(values)
 
     @classmethod
