@@ -1,7 +1,7 @@
 """Conversion of Python keywords, whose values may be objects, paths or lists, into the values of settings."""
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -31,7 +31,7 @@ from ddjax.schedules import SCHEDULES, is_complete_schedule
 
 def include_named_files(keywords: Mapping[str, Any]) -> None:
     """Import the Python files in the keyword `include` or, if it is not given, the `--include` files of `flagfile`."""
-    if (files := keywords.get("include")) is not None:
+    if (files := _as_list("include", keywords.get("include"))) is not None:
         include_files(map(os.fspath, files if isinstance(files, list | tuple) else [files]))
     elif keywords.get("flagfile"):
         include_files(included_files([f"--flagfile={os.fspath(keywords['flagfile'])}"]))
@@ -56,7 +56,7 @@ def convert_keywords(
     Raises:
       InputError: a setting is given twice, it does not take such an object, or the flag file cannot be read.
     """
-    keywords = {name: value for name, value in keywords.items() if value is not None}
+    keywords = {name: _as_list(name, value) for name, value in keywords.items() if value is not None}
     path = keywords.pop("flagfile", None)
     flags = [] if path is None else expand_flag_files([f"--flagfile={os.fspath(path)}"])
     from_file = _parse_flags(flags, path, fields, listed)
@@ -70,7 +70,7 @@ def convert_keywords(
     def convert_grid(number: int, item: Any) -> Grid:
         if not hasattr(item, "items"):  # a ConfigDict is no Mapping
             raise InputError(f"grid {number} must be a dictionary of settings, got a {type(item).__name__}")
-        settings = {stored_name(name): value for name, value in item.items()}
+        settings = {stored_name(name): _as_list(name, value) for name, value in item.items()}
         with blaming(title := name_grid(number, settings)):
             label = take_label(settings, fields, listed)
             # Objects imply further settings, which may differ from those that the shared objects imply.
@@ -93,6 +93,18 @@ def convert_keywords(
     if has_grids:
         values["grid"] = collect_grids([*in_file, *values.items(), *grids], fields, listed)
     return from_file | values, frozenset(file_names - keyword_names if file_names & keyword_names else ())
+
+
+def _as_list(name: str, value: Any) -> Any:
+    """Turn a sequence such as Hydra's list or a Series into a list, unless it is itself a value of the setting."""
+    is_vector = getattr(value, "ndim", 0) == 1 and hasattr(value, "tolist")
+    if not (is_vector or isinstance(value, Sequence)) or isinstance(value, str | bytes | list | tuple):
+        return value
+    if name in ("dataset", "extra_test"):  # their examples have targets
+        return [*value] if all(isinstance(item, str | os.PathLike) for item in value) else value
+    if name == "reference_dataset" or isinstance(value, np.ndarray | jax.Array) or callable(value):
+        return value
+    return value.tolist() if is_vector else [_as_list(name, item) for item in value]
 
 
 def _convert_axes(
@@ -193,7 +205,7 @@ def _axis(name: str, value: Any, listed: Collection[str]) -> list[Any]:
             all(isinstance(item, str | os.PathLike) for item in value) if name == "weights" else not is_pair(value)
         )
     else:
-        several = isinstance(value, list | range)
+        several = isinstance(value, list)
     if several and not len(value):
         raise InputError(f"{name} is an empty list, so the sweep has no runs")
     return [*value] if several else [value]
