@@ -38,6 +38,7 @@ from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.mirror import Mirror
+from ddjax.experiments.storage.records import check_prng_options, read_prng_options
 from ddjax.experiments.storage.scalars import check_tensorboard
 from ddjax.phrases import format_count
 from ddjax.sweeps import plan
@@ -407,6 +408,7 @@ def execute(
     with _open_pool(settings.scheduler, process, todo, store, reporter) as pool:
         pool.job = job or TrainingJob(settings)
         with waiting_for("comparing your code with that of the stored runs"):
+            check_prng_options(read_plan(path).content, pool.call(read_prng_options))  # on which fingerprints depend
             store.check_code(pool.trace)
         with waiting_for("loading the data and checking each program"):
             # Shards that divide the sweep must count the same batches, whenever they start.

@@ -38,6 +38,7 @@ from ddjax.experiments.options.settings import get_conventions, replace_conventi
 from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.configs import holds_sweep
 from ddjax.experiments.storage.mirror import Mirror
+from ddjax.experiments.storage.records import check_prng_options
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
 from ddjax.phrases import format_count
@@ -317,6 +318,7 @@ class Store:
             since = f"since another task began {self._mirror.locate(self.path)!r}"
             stored = self._read_plan()
             recorded = stored.content
+            check_prng_options(recorded, environment["prng"])
             for warning in self._code.check_newer_plan(recorded, self.cells, since):
                 self._warn(warning)
             if self._has_damaged_plan:

@@ -14,6 +14,7 @@ import numpy as np
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
+from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, trace_users_code
 from ddjax.experiments.construction.inputs import device_groups, group_labels
@@ -139,8 +140,24 @@ def device_owners(experiment: Experiment) -> list[str]:
 
 
 def describe_environment() -> dict:
-    """Return the versions of packages, and the backend."""
-    return {"versions": package_versions(), **execution.backend_metadata()}
+    """Return the versions of packages, JAX's options for random numbers, and the backend."""
+    return {"versions": package_versions(), "prng": read_prng_options(), **execution.backend_metadata()}
+
+
+def read_prng_options() -> dict[str, Any]:
+    """Return the options of JAX that determine which random numbers a seed gives."""
+    names = "jax_default_prng_impl", "jax_threefry_partitionable", "jax_random_seed_offset"
+    return {name: jax.config.values.get(name) for name in names}
+
+
+def check_prng_options(stored: Mapping[str, Any], options: Mapping[str, Any]) -> None:
+    """Raise `InputError` if a `stored` run or sweep began with other `options`; releases before 0.10 recorded none."""
+    for name, value in stored.get("prng", {}).items():
+        if options[name] != value:
+            raise InputError(
+                f"cannot continue with {name}={options[name]}, which gives other random numbers than those of the "
+                f"stored results; set the environment variable {name.upper()}={value}, or name a new folder"
+            )
 
 
 def package_versions() -> dict[str, str]:

@@ -36,6 +36,7 @@ from ddjax.experiments.storage.code_changes import check_code, read_record
 from ddjax.experiments.storage.configs import read_config
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
+from ddjax.experiments.storage.records import check_prng_options, read_prng_options
 from ddjax.experiments.storage.trace_changes import TRACES, Record, compare_traces
 from ddjax.registry import BoundSpec, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
@@ -173,6 +174,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: boo
     `config` is the result of `saved_config`. The error message names the first setting that differs. With
     `defers_code`, the caller passes a run that has fingerprints to `check_resumed_code` once it is built.
     """
+    check_prng_options(config, read_prng_options())
     saved = config["flags"]
     elsewhere = find_moved_files(settings, config)
     picked = config.get("picked", {})
