@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,7 +20,7 @@ from ddjax.reports.columns import find_settings, format_setting, format_settings
 from ddjax.reports.default_rates import RATE, describe_unequal_rates
 from ddjax.reports.measures import report_measures
 from ddjax.reports.record import REMEDY, RunRecord, explain_read_errors
-from ddjax.reports.sources import Source, read_source
+from ddjax.reports.sources import Source, leave_out_interrupted, read_source
 from ddjax.simulation.divergence import FACTOR
 from ddjax.studies.wording import Fit
 from ddjax.sweeps.statistics import total_traffic_bytes
@@ -75,11 +74,11 @@ class ResultTable(NamedTuple):
     picked: frozenset[str] = frozenset()
     warnings: tuple[str, ...] = ()
     trials: tuple[tuple[str, int], ...] = ()
-    records: Mapping[str, RunRecord] = MappingProxyType({})
-    levels: Mapping[str, Sequence[str]] = MappingProxyType({})
+    records: Mapping[str, RunRecord] = {}
+    levels: Mapping[str, Sequence[str]] = {}
     geometric: frozenset[str] = frozenset()
-    fits: Mapping[str, Mapping[str, Fit]] = MappingProxyType({})
-    titles: Mapping[str, str] = MappingProxyType({})
+    fits: Mapping[str, Mapping[str, Fit]] = {}
+    titles: Mapping[str, str] = {}
     has_selected_rounds: bool = False
     has_tables: bool = False
     tags: Sequence[str] = ()
@@ -337,6 +336,7 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
       InputError: a file is missing or damaged, no run has finished, runs have different metrics, or a table has
         different results that nothing tells apart.
     """
+    sources, warnings = leave_out_interrupted(sources)
     sources = [*map(read_source, sources)]
     settings, tags = find_settings(sources)
     sweeps = [_tabulate_source(source, settings) for source in sources]
@@ -349,7 +349,7 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
         reasons = sources[0].path.with_name("failures.csv")
         raise InputError(f"no run has finished successfully; {str(reasons)!r} has the reasons")
     evaluations, conflicts = _merge_evaluations(sources, sweeps, copies)
-    warnings = [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
+    warnings += [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
     warnings += describe_unequal_rates(runs, names)
     if conflicts:
         count = format_count(conflicts, "run")

@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.configs import holds_run, holds_sweep
 from ddjax.experiments.storage.mirror import Mirror, download_folder
 from ddjax.experiments.trained.run import TrainedRun
+from ddjax.phrases import format_count
 from ddjax.reports.record import (
     REMEDY,
     SweepRecord,
@@ -63,6 +65,20 @@ def read_source(source: Any) -> Source:
         kind = type(source).__name__
         raise InputError(f"results are what ddjax.sweep or ddjax.train returned, or their folders; got a {kind}")
     return _read_frame(source)
+
+
+def leave_out_interrupted(sources: Sequence[Any]) -> tuple[Sequence[Any], list[str]]:
+    """Return the sources without the runs that Ctrl-C has cut short, unless there are no others, and the warnings."""
+    finished = [source for source in sources if not _is_interrupted(source)]
+    if len(finished) == len(sources):
+        return sources, []
+    if not finished:
+        return sources, ["every run was interrupted, so these are not the final results"]
+    return finished, [f"the results leave out {format_count(len(sources) - len(finished), 'interrupted run')}"]
+
+
+def _is_interrupted(source: Any) -> bool:
+    return isinstance(source, TrainedRun) and source.summary.get("interrupted", False)
 
 
 def _read_location(location: str | os.PathLike) -> Source:
