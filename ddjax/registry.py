@@ -230,11 +230,10 @@ class ConfiguredEntry(Entry):
         fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.init}
         return _unpickle_entry, (type(self), cloudpickle.dumps(fields))
 
-    def __copy__(self) -> Self:
+    def __copy__(self, memo: Any = None) -> Self:
         return dataclasses.replace(self)
 
-    def __deepcopy__(self, memo: Any) -> Self:
-        return self
+    __deepcopy__ = __copy__
 
 
 def _unpickle_entry(kind: type[Entry], fields: bytes) -> Entry:
@@ -242,6 +241,26 @@ def _unpickle_entry(kind: type[Entry], fields: bytes) -> Entry:
 
 
 E = TypeVar("E", bound=Entry)
+
+
+def note_definition(entry: Entry, function: Callable) -> None:
+    """Let `follow_reload` find the successors of an entry that a decorator has made of a module's function."""
+    namespace = getattr(inspect.unwrap(function), "__globals__", {})
+    spec = namespace.get("__spec__")  # each reload gives a module a new one
+    namesake = namespace.get(function.__qualname__)
+    if hasattr(namesake, "_definition") and namesake._definition[-1] is spec:  # the name is used again, as in a loop
+        del vars(namesake)["_definition"]
+    vars(entry)["_definition"] = namespace, function.__qualname__, spec
+
+
+def follow_reload(entry: E) -> E:
+    """Return the entry that a reloaded module has defined in place of `entry`; usually, that is `entry` itself.
+
+    IPython's `%autoreload` updates the functions that a notebook has imported, but no other objects.
+    """
+    namespace, name, spec = getattr(entry, "_definition", ({}, "", None))
+    is_reloaded = namespace.get("__spec__") is not spec
+    return namespace[name] if is_reloaded and isinstance(namespace.get(name), type(entry)) else entry
 
 
 class Choice(NamedTuple, Generic[E]):

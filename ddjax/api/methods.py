@@ -14,7 +14,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, Role, builtin_fields
 from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.experiments.options.settings import Settings
-from ddjax.registry import ConfiguredEntry, Parameter, record_registrations
+from ddjax.registry import ConfiguredEntry, Parameter, note_definition, record_registrations
 
 # Settings of ddjax that a method may take, because they do nothing but reach an algorithm.
 _SHARED = {"learning_rate", "local_steps", "momentum", "proximal_weight"}
@@ -76,6 +76,7 @@ def method(
     entry = _declare_parameters(entry, function)
     with record_registrations([former for former in ALGORITHMS.entries() if "method" in former.traits]):
         ALGORITHMS.add(entry)
+    note_definition(entry, function)
     return entry
 
 
@@ -139,6 +140,7 @@ def consensus_rule(
     rule = dataclasses.replace(rule, parameters=_describe_parameters(rule.name, defaults))
     with record_registrations(CONSENSUS.entries()):
         CONSENSUS.add(rule)
+    note_definition(rule, function)
     return rule
 
 

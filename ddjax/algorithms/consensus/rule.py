@@ -12,7 +12,7 @@ from ddjax.mixing.checks import check_mixing
 from ddjax.networks import Network, Topology
 from ddjax.networks.faults import all_symmetric
 from ddjax.networks.spectrum import spectral_gap
-from ddjax.registry import ConfiguredEntry
+from ddjax.registry import ConfiguredEntry, follow_reload
 from ddjax.types import Mixer, Problem
 
 STEP_SIZE = "consensus_step_size"
@@ -104,7 +104,7 @@ def _get_name(name: str, *code: Any) -> str:
 
 def find_rule(consensus: str | ConsensusRule) -> ConsensusRule:
     """Return the rule with this name, or the rule itself; raise `InputError` for anything else."""
-    rule = CONSENSUS[consensus] if isinstance(consensus, str) else consensus
+    rule = CONSENSUS[consensus] if isinstance(consensus, str) else follow_reload(consensus)
     if not isinstance(rule, ConsensusRule):
         raise InputError(
             f"consensus takes a name, or a function with the decorator @ddjax.consensus_rule; got {consensus!r}"

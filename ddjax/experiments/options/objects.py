@@ -32,13 +32,13 @@ from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import MODELS, by_name
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.frozen import as_predicate
-from ddjax.models.modules import module_entry
+from ddjax.models.modules import NetworkEntry, module_entry
 from ddjax.models.pytorch.state import torch_state
 from ddjax.models.recognition import find_library, is_pair, is_torch, name_model
 from ddjax.networks import TOPOLOGIES, Topology
 from ddjax.networks.registry import GivenEntry
 from ddjax.phrases import format_count
-from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_objects
+from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_objects, follow_reload
 from ddjax.schedules import SCHEDULES, CompleteSchedule, Schedule
 from ddjax.types import Mixer
 
@@ -128,6 +128,12 @@ def list_included_files(paths: Collection[str]) -> list[Code]:
 def record_identities(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return `Code.label` → identity as JSON, for the objects with code that settings carry."""
     return {code.label: code.identity.to_json() for code in list_code(values)}
+
+
+def identify_model(entry: Entry) -> Identity:
+    """Compute the present identity of a user's model; a module's weights are in the part `object`."""
+    with torch_state():
+        return identify(_describe_model(entry.source.source) if isinstance(entry, NetworkEntry) else entry)
 
 
 def _describe_model(model: Any) -> Any:
@@ -367,6 +373,7 @@ class ObjectNames:
     def _name_algorithm(self, entry: Any) -> str:
         if not isinstance(entry, AlgorithmEntry):
             raise InputError(f"algorithm takes a name, or a function with the decorator @ddjax.method; got {entry!r}")
+        entry = follow_reload(entry)
         return self._add(ALGORITHMS, dataclasses.replace(entry, name=self._free_name(entry.name)), entry)
 
     def _name_consensus(self, consensus: Any) -> str:
