@@ -131,7 +131,7 @@ def train(
             signal.raise_signal(number)  # the checkpoint is written, so the program may end
         if outcome.status == "complete":
             models = bound_objects(request.values["models"], request.values["proxy"])
-            return TrainedRun(outcome.folder, request.values["include"], objects=models)
+            return TrainedRun(outcome.folder, request.values["include"], objects=models)._read_results()
     run = collector.run
     if as_url(outcome.folder):  # its local copy is gone
         run.path = None  # type: ignore[assignment]

@@ -92,7 +92,7 @@ def _filter_warnings() -> contextlib.AbstractContextManager[None]:
     return contextlib.nullcontext()
 
 
-_MUTED_WARNING: Any = _InMutedThread("MutedWarning", (Warning,), {})
+_MUTED_WARNING: Any = _InMutedThread("_MUTED_WARNING", (Warning,), {})
 _CHANNELS = {name: _make_filter(name) for name in ("stdout", "stderr", "breakpointhook")}
 _CHANNELS |= {"logging": share_between_threads(_disable_logging), "warnings": _filter_warnings}
 

@@ -82,6 +82,9 @@ class Source:
         if not self._library and "rngs" in self.parameters:
             self._library = "nnx"
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"behavior": None}  # whose traced programs cannot be pickled
+
     @property
     def library(self) -> str:
         """The result of `find_library` for the model; a function that takes no `rngs` is called to find it."""

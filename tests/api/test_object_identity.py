@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 import pickle
-import sys
 import threading
 import types
 from functools import partial

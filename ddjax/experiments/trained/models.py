@@ -5,6 +5,7 @@ import functools
 import json
 import operator
 import shlex
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,6 +23,7 @@ from ddjax.errors import InputError, changed_parameters_message, unknown_name_er
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.pretrained import use_recorded
+from ddjax.experiments.options.objects import identify_model
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.trained.own_outputs import predict_outputs
 from ddjax.experiments.trained.storage import Contents, Trained, load_models
@@ -97,7 +99,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         self._folder, self._config, self._read, self._included = folder, config, read, included
         self._new_places = places or {}
         self._contents = contents
-        self._learner = functools.cache(self._make_learner)
+        self._identities = {named.entry.name: named.identity for named in objects}
+        self._learners: dict[tuple, Learner] = {}
         self._functions: dict[str | int, TrainedModel] = {}
         if not (models := contents.models if contents else load_models(folder)):
             raise InputError("the run has kept no trained models" if contents else _explain_missing_models(folder))
@@ -109,6 +112,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         numbers = [*self._places]
         named = len({*self._owners}) == len(numbers)
         self._numbers = dict(zip(self._owners if named else map(str, numbers), numbers, strict=True))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_learners": {}}
 
     def _recorded(self) -> contextlib.AbstractContextManager[None]:
         """Within the `with` block, make the names of pretrained models refer to the same models as during training."""
@@ -134,12 +140,11 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             self.weights(device)
         except InputError as error:
             raise UnknownDeviceError(*error.args) from None
-
-        def predict(data: Any) -> PyTree:
-            return jax.tree.map(operator.itemgetter(0), self.decisions(device, self._read(data)))
-
-        model = TrainedModel(device, predict)
+        model = TrainedModel(device, functools.partial(self._predict_with_device, device))
         return self._functions.setdefault(device, model)
+
+    def _predict_with_device(self, device: str | int, data: Any) -> PyTree:
+        return jax.tree.map(operator.itemgetter(0), self.decisions(device, self._read(data)))
 
     def label(self, device: str | int) -> str | int:
         """Return the label by which tables identify `device`, which is normally `device` itself.
@@ -335,6 +340,23 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         frozen = {(model.model, model.view): FrozenParameters(model.frozen) for model in self._models if model.frozen}
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])):
             return Customization.from_metadata(self._config["data"])._replace(frozen=tuple(frozen.items()))
+
+    def _learner(self, model: str, view: tuple[int, int]) -> Learner:
+        """Return the learner of an architecture, whose programs read a user's global variables when they are traced."""
+        changes = frozenset[tuple[str, str]]()
+        if recorded := self._identities.get(model):
+            parts = identify_model(MODELS[model]).parts.items() - recorded.parts.items()
+            changes = frozenset(part for part in parts if part[0] != "object")  # the run has its own weights
+        if changes:
+            warnings.warn(
+                f"the code of {model}, or a variable that it reads, has changed since the run; restore it to get the "
+                "predictions of the trained models",
+                stacklevel=1,
+            )
+        key = model, view, changes
+        if key not in self._learners:
+            self._learners[key] = self._make_learner(model, view)
+        return self._learners[key]
 
     def _make_learner(self, model: str, view: tuple[int, int]) -> Learner:
         """Build a `Learner` for the architecture `model`, with the run's task and temperature, to make predictions."""

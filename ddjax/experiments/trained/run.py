@@ -1,6 +1,7 @@
 """Access to the results and trained models of a run, whether they are in its output folder or still in memory."""
 
 import base64
+import contextlib
 import dataclasses
 import functools
 import html
@@ -9,7 +10,7 @@ import json
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import numpy as np
 
@@ -27,7 +28,7 @@ from ddjax.experiments.migration.corrections import describe_misread_data
 from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, pin_files
-from ddjax.experiments.options.objects import ObjectNames, bind_registered
+from ddjax.experiments.options.objects import ObjectNames, bind_registered, identify_model
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
@@ -37,7 +38,7 @@ from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.trained.code import check_included_files, match_trained_model, warn_of_changed_model
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.own_outputs import tabulate_outputs
-from ddjax.experiments.trained.storage import Contents, collect_models, select_models
+from ddjax.experiments.trained.storage import Contents, collect_models, load_models, select_models
 from ddjax.models import MODELS
 from ddjax.models.packing import Packing
 from ddjax.models.recognition import is_pair
@@ -107,12 +108,23 @@ class TrainedRun:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
         with INCLUDING:
             include = pin_files(include)
-            self._objects = bound_objects(bind_registered(BoundSpec(self._flags["models"], objects), MODELS))
-        compared = self._objects if self._included and not contents else []
+            objects = bound_objects(bind_registered(BoundSpec(self._flags["models"], objects), MODELS))
+        compared = objects if self._included and not contents else []
         matches = [match_trained_model(model, self._config) for model in compared]
         check_included_files(include, matches, self._config, self.path)
         for model, match in zip(compared, matches, strict=True):
             warn_of_changed_model(model, match, self._config, say)
+        objects = [named._replace(identity=identify_model(named.entry)) for named in objects]
+        self._spec = BoundSpec(self._flags["models"], objects)  # which can be pickled, unlike its objects
+
+    def _read_results(self) -> Self:
+        """Read the results and the models of a finished run at once, because resuming the run replaces its files."""
+        with contextlib.suppress(ValueError, OSError):  # which is raised again if the missing or damaged file is needed
+            summary = self.summary
+            rows: Any = self.metrics.to_dict("records")
+            if models := load_models(self.path):
+                self._contents = Contents(self._config, summary, rows, models)
+        return self
 
     @functools.cached_property
     def metrics(self) -> "pd.DataFrame":
@@ -139,8 +151,8 @@ class TrainedRun:
     @functools.cached_property
     def models(self) -> "TrainedModels":
         """Mapping from each device to its trained model; see `TrainedModels`."""
-        recorded = self._included, self._places, self._objects, self._contents
-        return TrainedModels(self.path, self._config, lambda data: self._read(data).x, *recorded)
+        recorded = self._included, self._places, bound_objects(self._spec), self._contents
+        return TrainedModels(self.path, self._config, self._read_inputs, *recorded)
 
     def _has_models(self) -> bool:
         return bool(self._contents.models) if self._contents else any(self.path.glob("models/*"))
@@ -301,6 +313,9 @@ class TrainedRun:
         x = self.models.arrange_inputs(x, device) if self._has_models() else channels_first(x)
         return torch.from_numpy(np.ascontiguousarray(x, np.int64 if self._metadata["inputs"]["tokens"] else None))
 
+    def _read_inputs(self, data: Any) -> np.ndarray:
+        return self._read(data).x
+
     def _read(self, data: Any) -> NewExamples:
         with (
             execution.precision_scope(Settings(precision=self._flags["precision"])),
@@ -337,11 +352,11 @@ def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> T
       (360, 10)
     """
     if isinstance(models, str):
-        return TrainedRun(folder, include, models=models)
+        return TrainedRun(folder, include, models=models)._read_results()
     names = ObjectNames()
     for model in models if isinstance(models, list | tuple | dict) and not is_pair(models) else [models]:
         names.name("models", model)
-    return TrainedRun(folder, include, objects=names.objects)
+    return TrainedRun(folder, include, objects=names.objects)._read_results()
 
 
 class RunCollector(Callback):
