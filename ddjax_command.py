@@ -47,6 +47,11 @@ def _run_command(name: str) -> int:
         module = importlib.import_module(f"ddjax.cli.{name}")
     except KeyboardInterrupt:  # while libraries load
         return 130
+    except ImportError as error:
+        if error.name != "flax":
+            raise
+        print(f"ddjax: {error}", file=sys.stderr)
+        return 2
     gc.freeze()
     gc.enable()
     code = module.main()

@@ -5,7 +5,13 @@ from typing import TYPE_CHECKING, Any
 
 from ddjax import deprecated  # noqa: F401 (first, because it installs an import hook)
 
-# isort: split
+try:  # Flax uses internals of JAX
+    importlib.import_module("flax.nnx")
+except (ImportError, AttributeError) as error:
+    from ddjax.backend.unstable import flax_import_error
+
+    raise flax_import_error(error) from error
+
 from ddjax import algorithms, data, learning, mixing, models, networks, registry, simulation, theory
 from ddjax.algorithms.ad_psgd import ad_psgd
 from ddjax.algorithms.apfl import apfl

@@ -120,6 +120,7 @@ def submit_compilation(lowered: jax.stages.Lowered, mesh: jax.sharding.Mesh, is_
     device = jax.default_device.value
     precision = jax.default_matmul_precision.value
     has_x64 = jax.enable_x64.value
+    rank_promotion = jax.numpy_rank_promotion.value
 
     def compile_program() -> None:
         # JAX's caches are keyed by these settings, which belong to a thread.
@@ -128,6 +129,7 @@ def submit_compilation(lowered: jax.stages.Lowered, mesh: jax.sharding.Mesh, is_
             jax.default_device(device),
             jax.default_matmul_precision(precision),
             jax.enable_x64(has_x64),
+            jax.numpy_rank_promotion(rank_promotion),
         ):
             lowered.compile()
 

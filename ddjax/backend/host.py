@@ -1,4 +1,4 @@
-"""CPU cores, memory and the cache folder of this process, within the limits of its control group (cgroup)."""
+"""CPU cores, memory, XLA flags and the cache folder of this process, within the limits of its control group."""
 
 import contextlib
 import ctypes
@@ -14,10 +14,22 @@ import jax
 import psutil
 
 from ddjax.backend.memo import is_sharing
+from ddjax.errors import InputError
 
 _PROCESS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
 _CPUS = Path("/proc/cpuinfo")
+
+
+def read_xla_flags() -> str:
+    """Return the user's flags for XLA, which reads `XLA_FLAGS` as the name of a file unless it begins with a dash."""
+    text = os.environ.get("XLA_FLAGS", "").strip()
+    if not text or text.startswith("-"):
+        return text
+    try:
+        return Path(text).read_text("utf-8", "surrogateescape")
+    except OSError as error:
+        raise InputError(f"XLA_FLAGS={text!r} is neither flags nor a readable file ({error.strerror})") from None
 
 
 def available_cores() -> int:

@@ -7,6 +7,7 @@ import re
 import sysconfig
 import traceback
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -46,6 +47,28 @@ _ADVICE = {
     r"UnexpectedTracer|unhashable type: '\w*Tracer": "an array cannot be kept in a Python variable or dictionary; keep "
     "it in the state that the hook init creates",
 }
+_USERS_RANK_PROMOTION: ContextVar[str] = ContextVar("rank_promotion", default="")
+
+
+@contextlib.contextmanager
+def allow_rank_promotion() -> Iterator[None]:
+    """Let ddjax's code in the `with` block broadcast between ranks, whatever `jax_numpy_rank_promotion` is."""
+    mode = jax.numpy_rank_promotion.value
+    token = _USERS_RANK_PROMOTION.set(_USERS_RANK_PROMOTION.get() if mode == "allow" else mode)  # blocks may be nested
+    try:
+        with jax.numpy_rank_promotion("allow"):
+            yield
+    finally:
+        _USERS_RANK_PROMOTION.reset(token)
+
+
+@contextlib.contextmanager
+def restore_rank_promotion(function: Callable | None = None) -> Iterator[None]:
+    """Let the user's option hold again in the `with` block, unless that calls a `function` of ddjax itself."""
+    is_builtin = str(getattr(function, "__module__", "")).startswith("ddjax.")
+    mode = _USERS_RANK_PROMOTION.get()
+    with jax.numpy_rank_promotion(mode) if mode and not is_builtin else contextlib.nullcontext():
+        yield
 
 
 def is_users_file(path: str) -> bool:

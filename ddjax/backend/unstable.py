@@ -21,6 +21,12 @@ else:
 TESTED_VERSIONS = ("0.10.1", "0.10.2", "0.12.1")
 
 
+def flax_import_error(error: Exception) -> ImportError:
+    """Make the error for a Flax that cannot be imported; the command `ddjax` recognizes it by its `name`."""
+    remedy = f'pip install --upgrade flax "jax<={TESTED_VERSIONS[-1]}"'
+    return ImportError(f"Flax cannot be imported with JAX {jax.__version__} ({error}); run: {remedy}", name="flax")
+
+
 @dataclasses.dataclass(frozen=True)
 class Interface:
     """Function, class or module of JAX.

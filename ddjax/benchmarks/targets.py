@@ -11,6 +11,7 @@ from typing import NamedTuple
 import jax
 
 from ddjax.backend import unstable
+from ddjax.backend.host import read_xla_flags
 from ddjax.errors import InputError
 from ddjax.phrases import install_hint
 from ddjax.registry import Argument, Entry, Registry, number_in_range
@@ -130,7 +131,7 @@ def compiler_environment(target: Target, folder: str) -> dict[str, str]:
             "TPU_WORKER_ID": "0",
         }
     dump = f"--xla_dump_to={folder} --xla_dump_hlo_as_text=true --xla_dump_hlo_module_re=jit_(advance|measure)"
-    return {"TF_CPP_MIN_LOG_LEVEL": "3", "XLA_FLAGS": f"{os.environ.get('XLA_FLAGS', '')} {dump}".strip()}
+    return {"TF_CPP_MIN_LOG_LEVEL": "3", "XLA_FLAGS": f"{read_xla_flags()} {dump}".strip()}
 
 
 def compile_only_devices(target: Target) -> list[jax.Device]:

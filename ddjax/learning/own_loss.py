@@ -14,6 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend.memo import Identity
+from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION, Task, average_positions, map_positions
@@ -98,7 +99,9 @@ class Score(NamedTuple):
         keywords = {}
         if self.takes_mask:
             keywords["mask"] = jnp.ones(len(y), bool) if mask is None else mask
-        return self.function.value(outputs, self.targets.unpack(y) if self.targets else y, **keywords)
+        targets = self.targets.unpack(y) if self.targets else y
+        with restore_rank_promotion():
+            return self.function.value(outputs, targets, **keywords)
 
     def __call__(self, outputs: PyTree, y: jax.Array, mask: jax.Array | None = None) -> jax.Array:
         """Return the score `[B]` of each example; a scalar counts as the score of all examples."""

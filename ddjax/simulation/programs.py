@@ -16,6 +16,7 @@ from ddjax.backend import sharding, unstable
 from ddjax.backend.compiler_threads import can_compile_beside, submit_compilation
 from ddjax.backend.fallbacks import report_fallback
 from ddjax.backend.memo import compute_once, is_sharing
+from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.unstable import (
     list_constants,
     open_program,
@@ -102,6 +103,7 @@ class Program:
         static = [arguments[number] for number in self._static]
         return (structure, _describe_precision(), *static, *map(_describe_array, leaves)), leaves
 
+    @allow_rank_promotion()
     def _invoke(self, method: str, arguments: tuple) -> Any:
         """Call or lower the optimized function or, if only that works, the plain one."""
         key, leaves = self._flatten(arguments)

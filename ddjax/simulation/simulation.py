@@ -14,7 +14,7 @@ from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.eager import abstract_key, infer_shapes, is_eager, mute_debugging
 from ddjax.backend.footprint import operation_count
 from ddjax.backend.memo import is_sharing
-from ddjax.backend.mistakes import check_repeatable, explain_mistakes
+from ddjax.backend.mistakes import allow_rank_promotion, check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
 from ddjax.backend.state_layout import StateLayout
 from ddjax.backend.unstable import (
@@ -241,6 +241,7 @@ class Simulation:
       (20, (4,))
     """
 
+    @allow_rank_promotion()
     def __init__(
         self,
         algorithm: Algorithm | Callable[[Any], Algorithm],

@@ -11,7 +11,7 @@ import numpy as np
 from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
 from ddjax.backend import unstable
 from ddjax.backend.eager import infer_shapes
-from ddjax.backend.mistakes import locate_function
+from ddjax.backend.mistakes import locate_function, restore_rank_promotion
 from ddjax.errors import InputError
 from ddjax.types import working_dtype
 
@@ -193,7 +193,8 @@ def outline_rule(rule: ConsensusRule, parameters: Mapping[str, Any], shape: tupl
         net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((count, 1), bool))
         calls.extend(net._calls)
 
-    infer_shapes(run)
+    with restore_rank_promotion(rule.function):
+        infer_shapes(run)
     first = calls[: calls.index("train")]
     return RuleOutline(
         widths=tuple(widths),

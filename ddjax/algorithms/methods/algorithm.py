@@ -15,7 +15,7 @@ from ddjax.algorithms.methods.implicit import InferredBroadcast
 from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger, promote_dtypes
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.eager import is_eager, mute_debugging
-from ddjax.backend.mistakes import explain_mistakes, locate_function
+from ddjax.backend.mistakes import explain_mistakes, locate_function, restore_rank_promotion
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
@@ -304,7 +304,8 @@ def run_dry(
         return first, last
 
     while True:
-        program, (first, last) = _trace(run)
+        with restore_rank_promotion(method.function):
+            program, (first, last) = _trace(run)
         net = nets[-1]
         dtypes |= {name: _widen(value, last[name]) for name, value in first.items()}
         has_right_dtypes = all(value.dtype == dtypes[name] for name, value in first.items())

@@ -10,7 +10,6 @@ import contextlib
 import hashlib
 import json
 import math
-import os
 import statistics
 import time
 from collections.abc import Callable, Mapping
@@ -313,7 +312,7 @@ def _mixing_products(simulation: Simulation) -> list[str]:
 
 def _offers_cuda_graph(simulation: Simulation) -> bool:
     """Return whether to try one CUDA graph for all rounds: on NVIDIA GPUs, unless `XLA_FLAGS` configures graphs."""
-    configured = "xla_gpu_enable_command_buffer" in os.environ.get("XLA_FLAGS", "")
+    configured = "xla_gpu_enable_command_buffer" in host.read_xla_flags()
     return bool(cuda_compute_capability(simulation.mesh.local_devices[0])) and not configured
 
 
@@ -334,7 +333,7 @@ def _cache_path(default: _Experiment, names: list[str]) -> Path | None:
     mesh = default.simulation.mesh
     accelerator = mesh.local_devices[0]
     hardware = accelerator.device_kind, mesh.size, len(mesh.local_devices), host.cpu_name(), host.available_cores()
-    software = __version__, jaxlib.__version__, accelerator.client.platform_version, os.environ.get("XLA_FLAGS")
+    software = __version__, jaxlib.__version__, accelerator.client.platform_version, host.read_xla_flags() or None
     digest = hashlib.sha256(repr((_identify_program(default), names, hardware, software)).encode()).hexdigest()
     folder = host.cache_folder()
     return folder / f"autotune-{digest[:16]}.json" if folder else None

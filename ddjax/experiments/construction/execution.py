@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import functools
+import importlib.metadata
 import mmap
 import os
 import re
@@ -18,7 +19,8 @@ import jaxlib
 from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.compilation_cache import remove_truncated_entries
-from ddjax.backend.host import available_cores, cache_folder
+from ddjax.backend.host import available_cores, cache_folder, read_xla_flags
+from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.muting import share_between_threads
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.settings import Settings
@@ -69,6 +71,7 @@ def configure_jax(
             "--coordinator_address=HOST:PORT needs --num_processes=P and --process_id from 0 to P - 1, got "
             f"{address}, {processes} and {process}"
         )
+    _check_cuda_plugins(warn)
     _keep_memory()
     _enable_compilation_cache()
     _host_devices(settings.host_devices or available_cores())
@@ -85,6 +88,18 @@ def configure_jax(
     jax.config.update("jax_enable_x64", settings.precision == "float64")
     if shares_run and jax.process_index():
         silence_stdout()
+
+
+def _check_cuda_plugins(warn: Callable[[str], None]) -> None:
+    """Warn of a CUDA plugin that pip has left behind when it changed the version of JAX."""
+    requirements = [distribution.requires for distribution in importlib.metadata.distributions(name="jax")]
+    for name in sorted({*re.findall(r"jax-cuda\d+-plugin", str(requirements))}):
+        plugin = next(iter(importlib.metadata.distributions(name=name)), None)
+        if plugin and plugin.version.split(".")[:3] != jaxlib.__version__.split(".")[:3]:
+            warn(
+                f"{name} {plugin.version} does not match jaxlib {jaxlib.__version__}, so programs may fail to compile "
+                f"for GPUs; run: pip install {name}=={jaxlib.__version__}"
+            )
 
 
 def _start_backend() -> None:
@@ -109,9 +124,10 @@ def _matmul_precision(settings: Settings) -> str:
 
 @contextlib.contextmanager
 def precision_scope(settings: Settings) -> Iterator[None]:
-    """Set the precision of an experiment in this thread while the context lasts."""
+    """Set the precision of an experiment in this thread while the context lasts, and allow rank promotion."""
     check_precision(settings)
-    with jax.default_matmul_precision(_matmul_precision(settings)), jax.enable_x64(settings.precision == "float64"):
+    is_double = settings.precision == "float64"
+    with jax.default_matmul_precision(_matmul_precision(settings)), jax.enable_x64(is_double), allow_rank_promotion():
         yield
 
 
@@ -233,12 +249,13 @@ def _extend_collective_timeout() -> Iterator[None]:
     that never joins the operation. XLA reads its flags only once. They must not stay in the environment, because the
     XLA of another library, such as TensorFlow, aborts the process if it does not know one of them.
     """
-    users_flags = os.environ.get("XLA_FLAGS", "")
+    variable = os.environ.get("XLA_FLAGS", "")
+    users_flags = read_xla_flags()
     missing = [name for name in _COLLECTIVE_TIMEOUTS if name not in users_flags and _has_flag(name)]
     os.environ["XLA_FLAGS"] = " ".join([users_flags, *(f"--{name}=3600" for name in missing)]).strip()
     yield
-    if users_flags:
-        os.environ["XLA_FLAGS"] = users_flags
+    if variable:
+        os.environ["XLA_FLAGS"] = variable
     else:
         del os.environ["XLA_FLAGS"]
 
@@ -256,7 +273,7 @@ def _has_flag(name: str) -> bool:
 
 
 def _host_devices(count: int) -> None:
-    if "xla_force_host_platform_device_count" in os.environ.get("XLA_FLAGS", ""):
+    if "xla_force_host_platform_device_count" in read_xla_flags():
         return
     with contextlib.suppress(RuntimeError):  # the backend is running already, as in a notebook
         jax.config.update("jax_num_cpu_devices", count)

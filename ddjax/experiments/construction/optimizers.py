@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.customization import Architecture
@@ -148,6 +149,7 @@ def _refusing(setting: str) -> Iterator[None]:
         ) from error
 
 
+@restore_rank_promotion()
 def _trace_step(learner: Learner, restart: Callable, update: Callable) -> None:
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     jax.eval_shape(lambda params: update(restart(params), params), params)

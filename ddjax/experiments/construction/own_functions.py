@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend.mistakes import explain_mistakes
+from ddjax.backend.mistakes import allow_rank_promotion, explain_mistakes
 from ddjax.errors import InputError
 from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes, crop_outputs
 from ddjax.learning.own_loss import Score
@@ -110,7 +110,7 @@ def may_broadcast_pairs(score: Score, shapes: OutputShapes, y: np.ndarray) -> bo
     if score.is_numpy or not has_one_column or getattr(targets, "ndim", 0) != 1:
         return False
     try:
-        with jax.numpy_rank_promotion("raise"):
+        with jax.numpy_rank_promotion("raise"), allow_rank_promotion():  # so only the user's function raises
             _trace_with_size(score, shapes, y, LARGE_BATCH)
     except ValueError:
         return True

@@ -372,7 +372,8 @@ def draw_panel(panel: Panel, width: str | float = "column") -> Drawing:
 def figure_bytes(fig: Figure, **options: Any) -> bytes:
     """Return the content of a figure's file."""
     buffer = io.BytesIO()
-    fig.savefig(buffer, **options)
+    with mute("logging"):  # as in `PaperFigure.savefig`
+        fig.savefig(buffer, **options)
     return buffer.getvalue()
 
 

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
+from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.backend.unstable import Jaxpr, JaxprEqn, list_inner_programs, open_program
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS, find_prediction
@@ -231,6 +232,7 @@ def _check_layout(
         raise _LayoutError(f"its convolutions take the inputs {[*input_shape]} for a single image")
 
 
+@restore_rank_promotion()
 def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, training: bool) -> _Trace:
     """Trace one call of a model, and record what its program does not show."""
     details: dict[str, Any] = {}  # a traced function can return only arrays

@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from ddjax.backend.exclusive import call_in_new_thread
 from ddjax.backend.fallbacks import drop_unsupported_options
+from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.errors import InputError
 from ddjax.models.convolution import conv_general_dilated
 from ddjax.models.pytorch.graph import Network
@@ -377,6 +378,7 @@ def verify_conversion(
       InputError: the module fails in PyTorch, or a result differs; the error names the first layer or tensor affected.
     """
 
+    @allow_rank_promotion()
     def verify() -> None:
         try:
             device = jax.local_devices(backend="cpu")[0]
