@@ -247,7 +247,7 @@ def note_definition(entry: Entry, function: Callable) -> None:
     """Let `follow_reload` find the successors of an entry that a decorator has made of a module's function."""
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
     spec = namespace.get("__spec__")  # each reload gives a module a new one
-    namesake = namespace.get(function.__qualname__)
+    namesake: Any = namespace.get(function.__qualname__)
     if hasattr(namesake, "_definition") and namesake._definition[-1] is spec:  # the name is used again, as in a loop
         del vars(namesake)["_definition"]
     vars(entry)["_definition"] = namespace, function.__qualname__, spec
@@ -258,7 +258,9 @@ def follow_reload(entry: E) -> E:
 
     IPython's `%autoreload` updates the functions that a notebook has imported, but no other objects.
     """
-    namespace, name, spec = getattr(entry, "_definition", ({}, "", None))
+    if not (definition := getattr(entry, "_definition", None)):
+        return entry
+    namespace, name, spec = definition
     is_reloaded = namespace.get("__spec__") is not spec
     return namespace[name] if is_reloaded and isinstance(namespace.get(name), type(entry)) else entry
 

@@ -123,7 +123,7 @@ def _cast(field: Field, value: Any) -> Any:
     """Give a value the type of its setting; raise `InputError` if it has another type, or is out of bounds."""
     if isinstance(value, list) and field.name in LISTED:
         raise InputError(f"{field.flag} takes one value; for a list of values, use ddjax.sweep")
-    if field.name == "seeds" and (isinstance(value, list | tuple) or getattr(value, "ndim", 0)):
+    if field.name == "seeds" and (isinstance(value, list | tuple) or getattr(value, "ndim", 0) > 0):
         raise InputError(f"seeds takes the number of seeds; to list them, write seed=[{', '.join(map(str, value))}]")
     field.check(value)
     return field.cast(value)

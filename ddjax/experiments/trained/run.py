@@ -331,7 +331,7 @@ class TrainedRun:
 
 
 def load_run(folder: Any, include: Sequence[str] = (), *, models: Any = "") -> TrainedRun:
-    """Load the results and the trained models of a run.
+    """Load the results and the trained models of a run; those of a finished run are read into memory at once.
 
     Args:
       folder: path or fsspec URL of the `output_dir` of a run, or of the subfolder `cells/NAME` of a sweep.
