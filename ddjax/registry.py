@@ -15,7 +15,9 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
+
+import cloudpickle
 
 from ddjax.deprecated.calls import assign_entry, call_entry, read_own_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
@@ -223,8 +225,44 @@ class ConfiguredEntry(Entry):
         """Names of the experiment settings whose values are passed to `build`."""
         return *self.settings.values(), *(name for name in self.declared if name not in self.settings)
 
+    def __reduce__(self) -> tuple:
+        # `pickle` finds a function by its name, but a decorator has given that name to the entry.
+        fields = {field.name: getattr(self, field.name) for field in dataclasses.fields(self) if field.init}
+        return _unpickle_entry, (type(self), cloudpickle.dumps(fields))
+
+    def __copy__(self, memo: Any = None) -> Self:
+        return dataclasses.replace(self)
+
+    __deepcopy__ = __copy__
+
+
+def _unpickle_entry(kind: type[Entry], fields: bytes) -> Entry:
+    return kind(**pickle.loads(fields))
+
 
 E = TypeVar("E", bound=Entry)
+
+
+def note_definition(entry: Entry, function: Callable) -> None:
+    """Let `follow_reload` find the successors of an entry that a decorator has made of a module's function."""
+    namespace = getattr(inspect.unwrap(function), "__globals__", {})
+    spec = namespace.get("__spec__")  # each reload gives a module a new one
+    namesake: Any = namespace.get(function.__qualname__)
+    if hasattr(namesake, "_definition") and namesake._definition[-1] is spec:  # the name is used again, as in a loop
+        del vars(namesake)["_definition"]
+    vars(entry)["_definition"] = namespace, function.__qualname__, spec
+
+
+def follow_reload(entry: E) -> E:
+    """Return the entry that a reloaded module has defined in place of `entry`; usually, that is `entry` itself.
+
+    IPython's `%autoreload` updates the functions that a notebook has imported, but no other objects.
+    """
+    if not (definition := getattr(entry, "_definition", None)):
+        return entry
+    namespace, name, spec = definition
+    is_reloaded = namespace.get("__spec__") is not spec
+    return namespace[name] if is_reloaded and isinstance(namespace.get(name), type(entry)) else entry
 
 
 class Choice(NamedTuple, Generic[E]):
@@ -333,11 +371,9 @@ def _pack_entry(named: NamedObject) -> Entry | bytes:
         pickle.Pickler(_Discard(), pickle.HIGHEST_PROTOCOL).dump(named.entry)
         return named.entry
     try:
-        import cloudpickle  # optional; it also pickles local functions, such as those of an Optax optimizer
-
-        return cloudpickle.dumps(named.entry)
+        return cloudpickle.dumps(named.entry)  # which also pickles local functions, such as those of an Optax optimizer
     except Exception as error:
-        reason = "install cloudpickle" if isinstance(error, ImportError) else " ".join(str(error).split())
+        reason = " ".join(str(error).split())
         raise InputError(
             f"the {named.registry.kind} {named.entry.name!r} cannot be pickled ({reason}); pass this object in the "
             "process that needs it"

@@ -12,6 +12,7 @@ from ddjax.algorithms.consensus.gathering import SentArray, deliver
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, init_tables
 from ddjax.algorithms.consensus.rule import ConsensusRule
 from ddjax.backend.eager import infer_shapes
+from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.mixing.server import server_mean
 from ddjax.networks import Faulty, NetworkRound
@@ -69,7 +70,8 @@ class _DryRun(ConsensusOperations):
         return mixed if when is None else jnp.where(when, mixed, message)
 
     def _gather(self, message: jax.Array, send: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-        return deliver(self._network, self._is_central, message, message, send)
+        with jax.numpy_rank_promotion("allow"):
+            return deliver(self._network, self._is_central, message, message, send)
 
     def _average(self, message: jax.Array) -> jax.Array:
         if self._is_central:
@@ -93,8 +95,9 @@ class DryRuns:
 
         def run(problem: Problem) -> None:
             net = self._make_operations(problem, 0, mix=lambda message: message)
-            rows = self._init_rows(parameters, problem)
-            net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((self.count, 1), bool))
+            with restore_rank_promotion(self.rule.function):
+                rows = self._init_rows(parameters, problem)
+                net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((self.count, 1), bool))
             traced.append(net)
 
         infer_shapes(run, problem)
