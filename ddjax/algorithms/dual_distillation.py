@@ -126,6 +126,8 @@ def dual_distillation(
     from the shared key. Without noise, `h_n` would lag far behind in directions in which the inputs hardly vary, and
     `μ_n` would diverge there. The noise also lets a reference set of a few hundred examples span all inputs.
 
+    With any other mixer and a coarse unbiased compressor, `d_n` is damped, and `q_n` is never below `q₀`.
+
     Args:
       population: the devices; their architectures may differ.
       mixer: aggregation rule that takes the place of the weighted sum `Σ_m W[n, m] f_m`.

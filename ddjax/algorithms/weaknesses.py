@@ -126,11 +126,14 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
         return warn_of_few_bits(run, 4, f", or declare sends_probabilities=True if that holds for {rule.name}")
     if settings.mixing == "tree":
         return warn_of_few_bits(run, 4, ", or bits:2 with --mixing=server")
-    if rule.state and not rule.tracks_mean and settings.mixing != "server":  # its estimates accumulate the errors
-        inputs = jax.ShapeDtypeStruct((2, *run.problem.reference.shape[1:]), run.problem.reference.dtype)
-        is_linear = all(is_linear_in_parameters(group.learner, inputs) for group in run.population.groups)
-        return warn_of_few_bits(run, 2 if is_linear else 3, ", or bits:1 with --consensus=neighbors")
-    return warn_of_few_bits(run, 1)
+    if rule.tracks_mean:
+        return warn_of_few_bits(run, 1)
+    inputs = jax.ShapeDtypeStruct((2, *run.problem.reference.shape[1:]), run.problem.reference.dtype)
+    bits = 1 if all(is_linear_in_parameters(group.learner, inputs) for group in run.population.groups) else 2
+    if not rule.state or settings.mixing == "server":
+        return warn_of_few_bits(run, bits)
+    # On a graph, the estimates accumulate the errors.
+    return warn_of_few_bits(run, bits + 1, ", or --consensus=fresh_tracking with bits:2")
 
 
 def warn_of_many_classes(run: Any) -> str:

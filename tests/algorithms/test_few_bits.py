@@ -44,7 +44,7 @@ def declare_rule(**attributes):
 @pytest.mark.parametrize(
     ("settings", "remedy"),
     [
-        ({"compressor": "bits:1"}, "bits:2, or bits:1 with --consensus=neighbors"),
+        ({"compressor": "bits:1"}, "bits:2, or --consensus=fresh_tracking"),
         ({"compressor": "bits:2"}, ""),
         ({"compressor": "bits:2", "models": "mlp"}, "bits:3"),
         ({"compressor": "bits:1", "consensus": "neighbors"}, ""),

@@ -82,7 +82,7 @@ class _Recorder:
 
 def _identify(settings: Settings, name: str) -> tuple:
     """Return the value of a setting, and what tells apart users' components of the same name."""
-    value = getattr(settings, name)
+    value = getattr(settings, name, None)  # a run lacks the parameters of the components that it does not use
     return value, [
         (named.digest, named.identity if named.identity and not named.identity.opaque else named.entry)
         for named in bound_objects(value)

@@ -82,7 +82,9 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
                 content += f", with at least {ANSWER_BITS} bits per number"
             if kind.startswith(MISSED):
                 content += ", for each round that a returning device has missed"
-            yield f"message    {_format_message_size(count)} {text}: {content}; {compare_with_model_size(count, model)}"
+            if kind.partition(FURTHER_ARRAY)[0] not in (ROW, MASK, EXTRA):  # which are only parts of a message
+                content += f"; {compare_with_model_size(count, model)}"
+            yield f"message    {_format_message_size(count)} {text}: {content}"
     if _lacks_error_feedback(experiment):
         compressor, mixing = experiment.resolved.settings.compressor, experiment.resolved.settings.mixing
         mixers = ", ".join(entry.name for entry in MIXERS.entries() if "compressor" in entry.settings.values())
