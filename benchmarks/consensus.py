@@ -1,10 +1,19 @@
-"""The tables that compare the consensus rules of the paper's distillation."""
+"""The tables that compare the consensus rules of the paper's distillation.
 
+`taskset -c 0 python benchmarks/consensus.py` times `net.gather` against `net.mix`.
+"""
+
+import time
 from typing import Any
 
+import jax
+import numpy as np
 import pandas as pd
-from common import final_by_seed, format_against, run_once, write_table
+from common import final_by_seed, format_against, format_difference, run_once, write_table
 from distillation import CNNS, write_small_cifar10
+
+import ddjax
+from ddjax.experiments import build
 
 FASHION = {"dataset": "fashion_mnist", "models": "linear", "examples_per_device": 50}
 SHORT = {"devices": 16, "rounds": 400, "eval_every": 10**6, "seeds": 3, "host_devices": 1}
@@ -35,3 +44,72 @@ def tracking_on_cnns() -> None:
     scores = final_by_seed(pd.concat(run_once(**settings, consensus=rule) for rule in RULES[1:]), by="consensus")
     row = [format_against(scores, rule, "tracking") for rule in RULES[1:]]
     write_table("tracking on cnns", [f"`{rule}`" for rule in RULES[1:]], [row])
+
+
+def few_bits() -> None:
+    """Tabulate what two bits and one bit per number cost the algorithms that send predictions."""
+    images = {"dataset": "fashion_mnist", "topology": "random_regular:4", "examples_per_device": 50, "rounds": 400}
+    images |= {"validation_examples": 2000, "evaluate_on": "validation"}
+    problems = {
+        "`digits`": {"models": "linear", "devices": 16, "learning_rate": 0.2, "rounds": 600},
+        "Fashion-MNIST": images | {"models": "linear", "devices": 16, "local_steps": 2},
+        "Fashion-MNIST, MLPs": images
+        | {
+            "models": "mlp_16",
+            "devices": 32,
+            "dirichlet_alpha": 0.1,
+            "reference_size": 256,
+            "learning_rate": 0.2,
+            "image_size": 14,
+        },
+    }
+    algorithms = {
+        "`gradient`": {"consensus": "gradient"},
+        "`gradient` at a server": {"consensus": "gradient", "mixing": "server"},
+        "`neighbors`": {"consensus": "neighbors"},
+        "`neighbors` at a server": {"consensus": "neighbors", "mixing": "server"},
+        "`fresh_tracking`": {"consensus": "fresh_tracking"},
+        "augmented distillation": {"algorithm": "augmented_distillation"},
+    }
+
+    def format_losses(settings: dict) -> str:
+        if "mixing" in settings:
+            settings.pop("topology", None)
+        results = run_once(**settings, compressor=["identity", "bits:2", "bits:1"], seeds=3, eval_every=1000)
+        accuracy = final_by_seed(results, by="compressor")
+        losses = (format_difference(accuracy[bits] - accuracy["identity"]) for bits in ("bits:2", "bits:1"))
+        return "<br>".join([f"{accuracy['identity'].mean():.3f}", *losses])
+
+    rows = [
+        [name, *(format_losses(one | settings) for one in problems.values())] for name, settings in algorithms.items()
+    ]
+    write_table("few bits", ["rule", *problems], rows)
+
+
+def time_gathering(**settings: Any) -> dict[str, float]:
+    """Return the median CPU microseconds per device and round of two equal rules, from 15 alternating timings."""
+
+    @ddjax.consensus_rule
+    def gathered(s: Any, net: Any) -> None:
+        theirs, weights = net.gather(net.predict())
+        total = weights.sum(1)
+        net.train((weights * theirs).sum(1) / total, mask=total > 0)
+
+    key = jax.random.key(0)
+    simulations = {
+        rule: build(**settings, consensus=rule, host_devices=1).simulation for rule in ("neighbors", "gathered")
+    }
+    states = {rule: run.advance(key, run.init(key), run.zeros(), 3) for rule, run in simulations.items()}
+    seconds: dict[str, list[float]] = {rule: [] for rule in simulations}
+    for until in range(6, 51, 3):
+        for rule, run in simulations.items():
+            start = time.process_time()
+            states[rule] = jax.block_until_ready(run.advance(key, *states[rule], until))
+            seconds[rule].append((time.process_time() - start) / 3)
+    return {rule: round(1e6 * float(np.median(times)) / settings["devices"], 1) for rule, times in seconds.items()}
+
+
+if __name__ == "__main__":
+    for devices in 256, 2560:
+        problem = FASHION | {"examples_per_device": 20, "topology": "random_regular:4"}
+        print(devices, time_gathering(**problem, devices=devices), flush=True)

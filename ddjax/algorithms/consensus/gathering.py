@@ -14,6 +14,7 @@ from ddjax.mixing.compression import Compressor, has_trait, identity, waive_cont
 from ddjax.mixing.layers import find_layer, is_plain_mean, list_layers
 from ddjax.networks import NetworkRound
 from ddjax.networks.network import merge_inboxes
+from ddjax.stacked import select_devices
 from ddjax.types import Mixer, Traffic
 
 # Kinds of messages if only some rows are sent. The last has a single byte, and counts what else a compressor sends.
@@ -63,22 +64,33 @@ def deliver(
     network: NetworkRound, is_central: bool, own: jax.Array, decoded: jax.Array, send: jax.Array | None
 ) -> tuple[jax.Array, jax.Array]:
     """Return the results of `net.gather`, given the devices' `own` values and their `decoded` messages `[N, b, w]`."""
-    if send is None:
-        send = jnp.ones((*own.shape[:2], 1), bool)
+    is_exact = decoded is own
+    if send is not None:
+        own, decoded = (jnp.where(send, x, 0) for x in (own, decoded))
     if is_central:
         reached = _mark_reached(network, len(own))
-        shares = reached.astype(own.dtype) / jnp.maximum(reached.sum(), 1)
-        values, weights = decoded[None], (shares[:, None, None] * send)[None]
+        shares = reached[None] / jnp.maximum(reached.sum(), 1)
+        values = select_devices(reached, decoded, jnp.zeros_like(decoded))[None]
+        has_arrived = None if send is None else send[None]
     else:
         senders, shares = merge_inboxes(network.received.inboxes())
-        values, has_arrived = (
-            network.received._map_senders(lambda x, senders: x[senders], x, senders) for x in (decoded, send)
-        )
-        if decoded is not own:
-            is_own = jnp.arange(senders.shape[1]) == 0
+        is_own = jnp.arange(senders.shape[1]) == 0
+        is_filled = is_own | (shares != 0)
+        values = network.received._map_senders(_fill_inboxes, decoded, senders, is_filled)
+        if not is_exact:
             values = jnp.where(is_own[:, None, None], own[:, None], values)
-        weights = shares[..., None, None].astype(own.dtype) * has_arrived
-    return jnp.where(weights != 0, values, 0), weights
+        has_arrived = None if send is None else network.received._map_senders(_fill_inboxes, send, senders, is_filled)
+    weights = jnp.broadcast_to(shares[..., None, None].astype(own.dtype), (*values.shape[:3], 1))
+    if has_arrived is None:
+        return values, weights
+    # Without the barrier, XLA would look up the mask again for each number of a row.
+    return values, weights * jax.lax.optimization_barrier(has_arrived)
+
+
+def _fill_inboxes(x: jax.Array, senders: jax.Array, is_filled: jax.Array) -> jax.Array:
+    """Return the rows of `x` that `senders` `[n, d]` names, with zeros in the places that are not filled."""
+    with_zeros = jnp.concatenate([x, jnp.zeros_like(x[:1])])
+    return with_zeros[jnp.where(is_filled, senders, len(x))]
 
 
 def size_messages(mixer: Mixer, array: SentArray, count: int) -> Traffic:

@@ -90,7 +90,7 @@ class Round(ConsensusOperations):
             outputs = compute_logits_for_training(*arguments)
         else:
             outputs, self._options = predict_for_training(*arguments)
-        self._are_predictions_finite &= jnp.isfinite(outputs).all()
+        self._are_predictions_finite &= jnp.isfinite(outputs.sum())
         return self._falsify(outputs, logits)
 
     def _train(self, targets: jax.Array, weights: jax.Array | None) -> jax.Array:
