@@ -44,8 +44,8 @@ class DivergedError(FloatingPointError):
         self._takes_advice = not (is_untrained or has_nan_targets)
         if has_nan_targets:
             reason = (
-                f"the consensus rule gave device {device} a target or weight that is NaN in round {round}; look for "
-                "0 / 0, or for the logarithm or a power of a number that compression has made negative"
+                f"the consensus rule gave device {device} a target or weight that is NaN in round {round}, where "
+                f"s.round is {round - 1}; mask each 0 / 0, and clip a compressed number before a logarithm or a power"
             )
         elif is_untrained:
             reason = f"a loss or soft decision of device {device} is not finite before any step; look for {_CAUSES}"

@@ -133,7 +133,7 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
     if not rule.state or settings.mixing == "server":
         return warn_of_few_bits(run, bits)
     # On a graph, the estimates accumulate the errors.
-    return warn_of_few_bits(run, bits + 1, ", or --consensus=fresh_tracking with bits:2")
+    return warn_of_few_bits(run, bits + 1, ", or --consensus=fresh_tracking")
 
 
 def warn_of_many_classes(run: Any) -> str:

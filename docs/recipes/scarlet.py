@@ -2,10 +2,10 @@
 
     ddjax train --include=scarlet.py --consensus=scarlet_targets --mixing=server --divergence=kl
 
-The server asks only for the examples that its cache lacks, and sharpens their mean by a power. Three things differ from
+The server asks only for the examples that its cache lacks, and sharpens their mean by a power. The rest differs from
 the authors' code. Their devices distil and train in separate epochs, whereas ddjax adds the two losses. Their server
-also trains a model. And their answer has the indices and a signal for each example, but not the rows that are exactly
-`cache_duration` rounds old, which ddjax counts.
+also trains a model, and sends an index and a signal per example. ddjax omits these bytes, but counts an answer for the
+rows that are exactly `cache_duration` rounds old, which their server omits.
 """
 
 from typing import Any

@@ -3,9 +3,9 @@
     ddjax train --include=selective_fd.py --consensus=selective_fd_targets --mixing=server --divergence=cross_entropy
 
 A device reports only on the examples that resemble its own, by an estimate of a density ratio (KuLSIF). The authors
-chose the width of the kernel for standardized images of MNIST, with 5,400 per device. Their code lacks the paper's
-selector at the server, and so does this file. Two things differ from that code. Its devices take separate steps on the
-two losses, which ddjax adds. And it never draws an example that no device knows, whereas this rule masks it.
+chose the width of the kernel for standardized images of MNIST; tune --kernel_width for other data. Their code lacks the
+paper's selector at the server, and so does this file. Their devices take separate steps on the two losses, whereas
+ddjax adds the losses. Their code never draws an example that no device knows, whereas this rule draws it and masks it.
 """
 
 from functools import partial

@@ -116,7 +116,10 @@ class DryRuns:
 
         Messages arrive exactly here, so that neither compression nor a robust mixer can cause a false alarm.
         """
-        least_weight, total, outside = jax.jit(partial(self._probe, parameters))(problem)
+        probe = jax.jit(partial(self._probe, parameters))
+        if probe.trace(problem).jaxpr.effects:  # such as `jax.debug.print`, which must not show these numbers
+            return ""
+        least_weight, total, outside = probe(problem)
         if least_weight < -1e-3:
             return f"gives net.train weights down to {least_weight:.2g}; a mask must not be negative"
         if infer_task(problem.y) is not CLASSIFICATION:

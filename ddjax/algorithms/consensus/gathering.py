@@ -41,7 +41,7 @@ def check_gathering(mixer: Mixer, array: SentArray) -> None:
     """Raise `InputError` if gathering would bypass a part of the mixer."""
     layers = list_layers(mixer)
     if not is_plain_mean(layers[-1].inner if layers else mixer) or find_layer(mixer, "delay"):
-        raise InputError(f"net.gather would bypass the mixer {mixer.name}; use --mixing=average or server, or net.mix")
+        raise InputError(f"net.gather would bypass the mixer {mixer.name}; use --mixing=average or --mixing=server")
     compressor = _find_compressor(mixer)
     if array.rows != "all" and not (has_trait(compressor, "entrywise") or has_trait(compressor, "for_classes")):
         raise InputError(

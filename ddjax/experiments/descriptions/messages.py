@@ -29,10 +29,10 @@ from ddjax.types import MISSED, Traffic, working_dtype
 
 _SAMPLE, _LARGE_ERROR = 1000, 0.05  # length of a test message, and relative squared error that deserves a note
 _GATHERED = {
-    ROW: "each row of {} that is sent",
-    MASK: "one bit per example, which marks the rows of {}",
-    EXTRA: "each further byte that the compressor needs for the rows of {}",
-    ANSWER: "uncompressed answer to {}",
+    ROW: "per row of {array} that devices send, {compression}",
+    MASK: "a bit per example, which says whether its row of {array} is sent",
+    EXTRA: "counted once for each byte that the compressor adds to the whole bytes of the rows of {array}",
+    ANSWER: "uncompressed answer to {array}",
 }
 _DIRECTIONS = {"peer": "to a neighbour", "up": "to the server", "down": "from the server"}
 
@@ -139,10 +139,14 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
     if not CONSENSUS.is_builtin(settings.consensus):
         quantity = f"array {number or 1} of {settings.consensus}, on {{batch}} reference examples"
         if array := _find_sent_array(experiment, number):
+            compressed &= array.width == count_decisions(experiment) or not _compresses_classes(settings.compressor)
             if array.is_gathered and kind in _GATHERED:
-                return _GATHERED[kind].format(f"array {number or 1} of {settings.consensus}")
-            if array.width != count_decisions(experiment) and _compresses_classes(settings.compressor):
-                compressed = False
+                compression = (
+                    f"compressed by {settings.compressor}" if compressed and settings.compressor else "uncompressed"
+                )
+                return _GATHERED[kind].format(
+                    array=f"array {number or 1} of {settings.consensus}", compression=compression
+                )
     texts = {"value": quantity or "value"} | dict(entry.contents)
     contents = {name: text.format(**words) for name, text in texts.items()}
     if mixed:
