@@ -19,6 +19,7 @@ import matplotlib
 from common import DOCS, RUNS, make_panels, merge_legends, run_ddjax, run_study, run_sweep
 from matplotlib.figure import Figure
 from rivals import draw_rivals
+from traffic import draw_traffic
 
 import ddjax
 
@@ -130,6 +131,11 @@ def rivals() -> None:
     save(draw_rivals(), "rivals")
 
 
+def traffic() -> None:
+    """Draw the comparison at equal traffic."""
+    save(draw_traffic(), "traffic")
+
+
 def scaling() -> None:
     """Draw the comparison of student distillation with its rivals."""
     results = run_sweep("scaling_mixed").query("algorithm != 'local'")
@@ -145,7 +151,7 @@ GROUPS = {
     draw.__name__: draw
     for draw in (
         *(readme, first_sweep, examples, federated_tutorial, flax_tutorial),
-        *(studies, simulated_time, rivals, scaling),
+        *(studies, simulated_time, rivals, traffic, scaling),
     )
 }
 

@@ -6,7 +6,6 @@ Run it in the folder that holds the data files. Sweeps go to `runs/FLAGFILE`, an
 """
 
 import sys
-from pathlib import Path
 
 from asynchrony import asynchronous_server
 from common import (
@@ -17,7 +16,7 @@ from common import (
     run_sweep,
     write_table,
 )
-from consensus import consensus_rules, tracking_on_cnns
+from consensus import consensus_rules, few_bits, tracking_on_cnns
 from defaults import default_weight, without_tuning
 from distillation import different_architectures, without_reference
 from rivals import rivals
@@ -31,6 +30,7 @@ from students import (
     students_varied,
 )
 from studies import convergence_studies
+from traffic import equal_traffic
 
 from ddjax.experiments.options.titles import algorithm_title
 
@@ -54,23 +54,6 @@ def logits_against_dsgd() -> None:
         ["models, data and flag file", "D-SGD", "dual distillation", "1-bit all-reduce, 16 steps per message"],
         rows,
     )
-
-
-def one_bit_logits() -> None:
-    """Compare dual distillation that sends one bit per logit with D-SGD, on the same split of the data."""
-    clinc150 = "--standardize=whole --examples_per_device=600 --learning_rate=0.1,0.3,1"
-    problems = {
-        "Fashion-MNIST": ("fashion_mnist", ""),
-        "a9a": ("a9a", ""),
-        "features of CLINC150": ("clinc150_features.npz", clinc150),
-        "features of CIFAR-10": ("cifar10_features.npz", "--learning_rate=0.01,0.03,0.1"),
-    }
-    rows = []
-    for problem, (dataset, flags) in problems.items():
-        name = f"sign_{Path(dataset).stem}"
-        results = run_sweep("soft_decisions_sign", f"--dataset={dataset}", *flags.split(), name=name)
-        rows.append([problem, *format_cells(results, ("dsgd", "dual_distillation"), "dsgd")])
-    write_table("one bit", ["data", "D-SGD", "dual distillation, one bit per logit"], rows)
 
 
 def byzantine_devices() -> None:
@@ -101,7 +84,7 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, different_architectures, logits_against_dsgd, one_bit_logits),
+        *(rivals, different_architectures, logits_against_dsgd, equal_traffic, few_bits),
         *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
         *(participation_mixed, without_reference, default_weight, without_tuning),
         *(asynchronous_server, convergence_studies, consensus_rules, tracking_on_cnns),

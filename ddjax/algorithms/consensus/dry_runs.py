@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from ddjax.algorithms.consensus.gathering import SentArray, deliver
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, init_tables
 from ddjax.algorithms.consensus.rule import ConsensusRule
-from ddjax.backend.eager import infer_shapes
+from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.mixing.server import server_mean
@@ -100,7 +100,8 @@ class DryRuns:
                 net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((self.count, 1), bool))
             traced.append(net)
 
-        infer_shapes(run, problem)
+        trace = infer_shapes if is_eager() else jax.eval_shape  # which takes a graph in float64 without a warning
+        trace(run, problem)
         calls = traced[0]._calls
         first = calls[: calls.index("train")]
         return RuleOutline(
