@@ -89,7 +89,10 @@ class PlotSettings(_CurveSettings):
         is_main=True,
     )
     include: tuple = setting(
-        (), "For --clock, a Python file that the runs were given; repeat the flag for several files.", section="Figure"
+        (),
+        "For --clock, a Python file that the runs were given; repeat the flag for several files.",
+        section="Figure",
+        is_main=True,
     )
     partition: bool = setting(
         False,

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.mixing.base import compress_messages, compressed_bytes
-from ddjax.mixing.compression import Compressor, get_variance, round_to_bits, waive_contraction
+from ddjax.mixing.compression import Compressor, get_variance, has_trait, round_to_bits, waive_contraction
 from ddjax.mixing.encoded import encoded
 from ddjax.mixing.layers import Layer, find_layer, replace_layer
 from ddjax.networks import NetworkRound
@@ -38,6 +38,8 @@ def adapt_compression(mixer: Mixer, *, keeps_mean: bool, bounds: tuple[float, fl
         (compressor,) = layer.arguments
         variance = get_variance(compressor)
         if variance and not variance(2):  # it is lossless
+            return layer.mixer
+        if not variance and has_trait(compressor, "entrywise"):  # `uint8` and `float16` are too fine to need a change
             return layer.mixer
         if "relayed" in layer.inner.traits:  # its messages are sums, which have other bounds
             if keeps_mean or not variance:

@@ -13,6 +13,7 @@ from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, i
 from ddjax.algorithms.consensus.rule import ConsensusRule
 from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.backend.mistakes import restore_rank_promotion
+from ddjax.backend.unstable import open_program
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.mixing.server import server_mean
 from ddjax.networks import Faulty, NetworkRound
@@ -118,7 +119,7 @@ class DryRuns:
         Messages arrive exactly here, so that neither compression nor a robust mixer can cause a false alarm.
         """
         probe = jax.jit(partial(self._probe, parameters))
-        if probe.trace(problem).jaxpr.effects:  # such as `jax.debug.print`, which must not show these numbers
+        if open_program(probe.trace(problem)).effects:  # such as `jax.debug.print`, which must not show these numbers
             return ""
         least_weight, total, outside = probe(problem)
         if least_weight < -1e-3:

@@ -61,14 +61,14 @@ def compress_rows(mixer: Mixer, key: jax.Array, x: jax.Array, send: jax.Array | 
 
 
 def deliver(
-    network: NetworkRound, is_central: bool, own: jax.Array, decoded: jax.Array, send: jax.Array | None
+    network: NetworkRound, is_central: bool, exact: jax.Array, decoded: jax.Array, send: jax.Array | None
 ) -> tuple[jax.Array, jax.Array]:
-    """Return the results of `net.gather`, given the devices' `own` values and their `decoded` messages `[N, b, w]`."""
-    is_exact = decoded is own
+    """Return the results of `net.gather`, given the devices' `exact` values and their `decoded` messages `[N, b, w]`."""
+    is_exact = decoded is exact
     if send is not None:
-        own, decoded = (jnp.where(send, x, 0) for x in (own, decoded))
+        exact, decoded = (jnp.where(send, x, 0) for x in (exact, decoded))
     if is_central:
-        reached = _mark_reached(network, len(own))
+        reached = _mark_reached(network, len(exact))
         shares = reached[None] / jnp.maximum(reached.sum(), 1)
         values = select_devices(reached, decoded, jnp.zeros_like(decoded))[None]
         has_arrived = None if send is None else send[None]
@@ -78,9 +78,9 @@ def deliver(
         is_filled = is_own | (shares != 0)
         values = network.received._map_senders(_fill_inboxes, decoded, senders, is_filled)
         if not is_exact:
-            values = jnp.where(is_own[:, None, None], own[:, None], values)
+            values = jnp.where(is_own[:, None, None], exact[:, None], values)
         has_arrived = None if send is None else network.received._map_senders(_fill_inboxes, send, senders, is_filled)
-    weights = jnp.broadcast_to(shares[..., None, None].astype(own.dtype), (*values.shape[:3], 1))
+    weights = jnp.broadcast_to(shares[..., None, None].astype(exact.dtype), (*values.shape[:3], 1))
     if has_arrived is None:
         return values, weights
     # Without the barrier, XLA would look up the mask again for each number of a row.
