@@ -63,7 +63,7 @@ def compress_rows(mixer: Mixer, key: jax.Array, x: jax.Array, send: jax.Array | 
 def deliver(
     network: NetworkRound, is_central: bool, exact: jax.Array, decoded: jax.Array, send: jax.Array | None
 ) -> tuple[jax.Array, jax.Array]:
-    """Return the results of `net.gather`, given the devices' `exact` values and their `decoded` messages `[N, b, w]`."""
+    """Return the results of `net.gather`, given the `exact` values and the `decoded` messages `[N, b, w]`."""
     is_exact = decoded is exact
     if send is not None:
         exact, decoded = (jnp.where(send, x, 0) for x in (exact, decoded))
