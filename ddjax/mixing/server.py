@@ -78,7 +78,7 @@ def server(compressor: Compressor | None = None) -> Mixer:
     mixer = Mixer(init, mix, message_bytes, name="server", weights="links", traits=traits)
     if not compressor:
         return declare_plain_mean(mixer)
-    return record_layer(mixer, "compression", lambda _, other: server(other), server(), compressor)
+    return record_layer(mixer, "compression", lambda _, codec: server(codec), server(), compressor)
 
 
 def server_mean(x: jax.Array, reached: jax.Array | None) -> jax.Array:

@@ -76,7 +76,7 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
     )
     if not compressor:
         return mixer
-    return record_layer(mixer, "compression", lambda _, other: tree(other, members), tree(None, members), compressor)
+    return record_layer(mixer, "compression", lambda _, codec: tree(codec, members), tree(None, members), compressor)
 
 
 def _mark_ancestors(marked: jax.Array, parents: jax.Array) -> jax.Array:
