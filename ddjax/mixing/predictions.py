@@ -21,7 +21,7 @@ from ddjax.types import Mixer, MixerState, Traffic
 UNBOUNDED = -math.inf, math.inf
 # Relative compression error that a mixing step may pass on. The step size is then 0.3 with two bits, and 1 with four.
 _LARGEST_NOISE = 0.07
-_LARGEST_LOSS = 0.6
+_LARGEST_BIAS = 0.6  # error relative to the deviation from uniform; `sign` has 1, and `top_classes:1` about 0.35
 ANSWER_BITS = 8
 
 
@@ -87,7 +87,7 @@ def erases_soft_decisions(compressor: Compressor, shape: tuple[int, ...]) -> boo
         message = jax.nn.softmax(3 * jax.random.normal(message_key, shape))
         return jnp.linalg.norm(compressor.compress(key, message) - message) / jnp.linalg.norm(message - message.mean())
 
-    return bool(jax.jit(measure_loss)() > _LARGEST_LOSS)
+    return bool(jax.jit(measure_loss)() > _LARGEST_BIAS)
 
 
 def _clip_first(compressor: Compressor, bounds: tuple[float, float]) -> Compressor:

@@ -96,7 +96,7 @@ def test_a_device_that_misses_the_answer_of_a_server_learns_nothing_from_it(prob
     assert not state.tables["c"].any()
 
 
-LIARS = jnp.arange(DEVICES) == 1
+BYZANTINE = jnp.arange(DEVICES) == 1
 
 
 @pytest.mark.parametrize("operation", ["mix", "gather"])
@@ -107,12 +107,12 @@ def test_attackers_falsify_their_predictions_in_a_rule_that_sends_percentages(pr
         net.train(mean / 100)
         return {"z": mean / 100}
 
-    mixer = with_byzantine(ddjax.weighted_average(), adapt_to_soft_decisions(constant_attack(0.2), True), LIARS)
+    mixer = with_byzantine(ddjax.weighted_average(), adapt_to_soft_decisions(constant_attack(0.2), True), BYZANTINE)
     population = make_learners(optimizer=optax.sgd(0.0))
     state, _ = run(build(rule, mixer, population, state="z"), problem)
     told = np.array(population.predict(state.devices, problem.reference))
     told[1] = np.eye(CLASSES)[0]
-    close(state.tables["z"][~LIARS], np.tensordot(matrix_of(problem.network), told, 1)[~LIARS])
+    close(state.tables["z"][~BYZANTINE], np.tensordot(matrix_of(problem.network), told, 1)[~BYZANTINE])
 
 
 def send_some(s, net):
@@ -125,7 +125,11 @@ def send_some(s, net):
         (learn_from_mean, MIXERS["median"].build(), "would bypass the mixer median"),
         (learn_from_mean, ddjax.tree(), "would bypass the mixer tree"),
         (send_some, ddjax.encoded(ddjax.weighted_average(), compressor("top_k:0.5")), "cannot leave out rows"),
-        (learn_from_mean, with_byzantine(ddjax.weighted_average(), dissensus_attack(0.2), LIARS), "forges messages"),
+        (
+            learn_from_mean,
+            with_byzantine(ddjax.weighted_average(), dissensus_attack(0.2), BYZANTINE),
+            "forges messages",
+        ),
         (lambda s, net: net.gather(net.predict(), send=net.predict()[..., :1]), None, "must hold Booleans"),
         (lambda s, net: net.gather(net.predict()[0]), None, "net.gather takes arrays whose shapes begin"),
     ],

@@ -47,13 +47,14 @@ def make_channel(rule: ConsensusRule, mixer: Mixer, bounds: tuple[float, float],
         return layer.wrap(layer.inner, restrict_to_classes(compressor, classes))
 
     def send_honestly(layer: Layer) -> Mixer:
-        lie, liars = layer.arguments
-        if isinstance(lie, PerReceiverAttack):
+        forge, byzantine = layer.arguments
+        if isinstance(forge, PerReceiverAttack):
             raise InputError(
                 f"this attack forges messages as probabilities; if all arrays of {rule.name} are such, give its "
                 "decorator sends_probabilities=True, and otherwise choose another attack"
             )
-        return with_byzantine(layer.inner, lambda key, honest: honest.value, liars)  # they still ignore all messages
+        # The wrapper stays, because Byzantine devices still ignore the messages that they receive.
+        return with_byzantine(layer.inner, lambda key, honest: honest.value, byzantine)
 
     attack = find_layer(mixer, "attack")
     if not rule.sends_probabilities:  # its Byzantine devices falsify their predictions instead

@@ -27,7 +27,7 @@ from ddjax.types import NAN_TARGETS, Info, Problem, Traffic
 
 FURTHER_ARRAY = ", array "  # stands between a kind of message and the number of a rule's array
 _CHECKED_DRAWS = 100
-_LEAST_FALSE_PROBABILITY = 1e-6  # which keeps the logits of a one-hot lie finite
+_LEAST_FALSE_PROBABILITY = 1e-6  # which keeps the logits of a forged one-hot vector finite
 # Beyond these sizes, numbers have exploded: the target for a probability, and a table relative to the soft decisions.
 _LARGEST_TARGET, _LARGEST_ENTRY = 1e3, 1e9
 
@@ -146,13 +146,13 @@ class Round(ConsensusOperations):
         """Let Byzantine devices attack through their predictions, if the rule's messages may be in other units."""
         if self._rule.sends_probabilities or not self._channel.attack:
             return outputs
-        lie, liars = self._channel.attack
+        forge, byzantine = self._channel.attack
         task = self._population.groups[0].learner.task
-        key = self._make_key(0)  # all calls of a round tell the same lie
+        key = self._make_key(0)  # all calls of a round get the same false predictions
         if not (logits and task.has_logits):
-            return apply_attack(lie, liars, key, outputs, self._state.round)
-        decisions = apply_attack(lie, liars, key, task.decision(outputs, 1.0), self._state.round)
-        return select_devices(liars, jnp.log(jnp.maximum(decisions, _LEAST_FALSE_PROBABILITY)), outputs)
+            return apply_attack(forge, byzantine, key, outputs, self._state.round)
+        decisions = apply_attack(forge, byzantine, key, task.decision(outputs, 1.0), self._state.round)
+        return select_devices(byzantine, jnp.log(jnp.maximum(decisions, _LEAST_FALSE_PROBABILITY)), outputs)
 
     def _make_key(self, number: int) -> jax.Array:
         """Return a key that neither `net.key` nor `net.mix` uses."""
