@@ -16,42 +16,42 @@ from ddjax.networks.spectrum import gershgorin_step_size
 from ddjax.types import Mixer
 
 
-def gradient(s: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
+def gradient(state: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
     """Apply the paper's rule, `z_n ← Σ_m W[n, m] z_m + ζ (s_n − z_n)`."""
-    z, mine = _train_on_estimates(s, net)
-    return {"z": net.mix(z) + consensus_step_size * (mine - z)}
+    z, s = _train_on_estimates(state, net)
+    return {"z": net.mix(z) + consensus_step_size * (s - z)}
 
 
-def _step_then_mix(s: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
+def _step_then_mix(state: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
     """Apply `z ← mix(z + ζ (s − z))`, which stays within the range of the soft decisions if the mixer does."""
-    z, mine = _train_on_estimates(s, net)
-    return {"z": net.mix(z + consensus_step_size * (mine - z))}
+    z, s = _train_on_estimates(state, net)
+    return {"z": net.mix(z + consensus_step_size * (s - z))}
 
 
-def _train_on_estimates(s: Any, net: ConsensusOperations) -> tuple[jax.Array, jax.Array]:
+def _train_on_estimates(state: Any, net: ConsensusOperations) -> tuple[jax.Array, jax.Array]:
     """Return the estimates, which start at a device's first soft decisions, and the new soft decisions."""
-    mine = net.train(s.z, mask=s.seen)
-    mine = jnp.where(net.known, mine, s.z)  # a device only relays the estimates of examples that it lacks
-    return jnp.where(s.seen, s.z, mine), mine
+    s = net.train(state.z, mask=state.seen)
+    s = jnp.where(net.known, s, state.z)  # a device only relays the estimates of examples that it lacks
+    return jnp.where(state.seen, state.z, s), s
 
 
-def tracking(s: Any, net: ConsensusOperations) -> Tables:
+def tracking(state: Any, net: ConsensusOperations) -> Tables:
     """Apply `z_n ← Σ_m W[n, m] (z_m + s_m − s_m^prev)`."""
-    mine = net.train(s.z)
+    s = net.train(state.z)
     holders = jnp.maximum(net.known.sum(0), 1)
     weight = net.known * (len(net.known) / holders)
-    return {"z": net.mix(s.z + weight * (mine - s.previous)), "previous": mine}
+    return {"z": net.mix(state.z + weight * (s - state.previous)), "previous": s}
 
 
-def fresh_tracking(s: Any, net: ConsensusOperations) -> Tables:
+def fresh_tracking(state: Any, net: ConsensusOperations) -> Tables:
     """Train on `z_n = Σ_m W[n, m] (s_m + c_m)`, and keep `c_n ← z_n − s_n`."""
-    mine = net.predict()
-    targets = net.mix(mine + s.c)
+    s = net.predict()
+    targets = net.mix(s + state.c)
     net.train(targets)
-    return {"c": targets - mine}
+    return {"c": targets - s}
 
 
-def neighbors(s: Any, net: ConsensusOperations) -> None:
+def neighbors(state: Any, net: ConsensusOperations) -> None:
     """Train on `Σ_m W[n, m] s_m`."""
     net.train(net.mix(net.predict()))
 
