@@ -139,19 +139,32 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
             effective = dataclasses.replace(effective, **{name: default(effective) if callable(default) else default})
     if entry.specialize:
         entry = entry.specialize(entry, effective)
+    effective = _derive_implied_values(entry, settings, effective)
+    names = _list_component_settings(entry, settings, effective)
+    idle = _find_idle_settings(entry, settings, effective, names)
+    universal = frozenset(builtin_fields(Settings)) - _builtin_entry_settings()
+    return ResolvedSettings(entry, effective, (universal | names) - {*entry.fixed, *idle})
+
+
+def _derive_implied_values(entry: AlgorithmEntry, settings: Settings, effective: Settings) -> Settings:
+    """Return `effective` with the values that follow from the algorithm and from the user's `settings`."""
     if "exact_mean" in entry.traits and effective.mixing == "average":
         has_absences = effective.participation < 1 or effective.churn or effective.message_loss
         effective = dataclasses.replace(effective, mixing="server" if has_absences else "tree")
     if "server_optimizer" in entry.supplied and not effective.server_learning_rate:
         effective = dataclasses.replace(effective, server_learning_rate=default_server_learning_rate(effective))
-    if (
-        "client_fraction" in (*entry.taken, *entry.supplied) and settings.participation < 1
-    ):  # the server itself draws these devices
+    server_draws_devices = "client_fraction" in (*entry.taken, *entry.supplied)
+    if server_draws_devices and settings.participation < 1:
         effective = dataclasses.replace(effective, client_fraction=settings.participation, participation=1.0)
     if "client_epsilon" in entry.names and settings.client_epsilon and not settings.update_clipping_norm:
         effective = dataclasses.replace(effective, update_clipping_norm=1.0)
     if is_timed(entry, settings) and not settings.clock:
         effective = dataclasses.replace(effective, clock=_DEFAULT_CLOCK)
+    return effective
+
+
+def _list_component_settings(entry: AlgorithmEntry, settings: Settings, effective: Settings) -> set[str]:
+    """Return the settings that the algorithm, the datasets and the other selected components refer to."""
     names = {*entry.names, *entry.refuses, *find_dataset(settings.dataset).names, *list_further_data_settings(settings)}
     if settings.loss_function:
         names.add("task")  # which then describes the outputs
@@ -169,6 +182,11 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         names |= set(select_entry(effective.parameter_mixing, MIXERS).names)
     if effective.local_epochs:
         names.discard("local_steps")
+    return names
+
+
+def _find_idle_settings(entry: AlgorithmEntry, settings: Settings, effective: Settings, names: set[str]) -> list[str]:
+    """Return the settings that other settings leave without effect; the run's components refer to `names`."""
     idle = [name for name, users in _DEPENDENT.items() if not any(getattr(effective, user) for user in users)]
     if "server_optimizer" in names and not effective.server_optimizer:
         idle.append("server_learning_rate")
@@ -176,21 +194,19 @@ def resolve_settings(settings: Settings) -> ResolvedSettings:
         idle += ["server_learning_rate", "server_epsilon"]
     if effective.server_optimizer and not takes_epsilon(effective.server_optimizer):
         idle.append("server_epsilon")
-    if not any(map(_applies_activation, filter(None, (*settings.models.split("+"), effective.proxy)))):
+    models = [*settings.models.split("+"), effective.proxy]
+    if not any(_applies_activation(model) for model in models if model):
         idle.append("activation")
     if "polyak_limit" in names and not is_sgd(effective.optimizer):
         idle.append("polyak_limit")
     if has_own_learning_rate(settings.optimizer):
         idle += ["learning_rate", "learning_rate_schedule", "learning_rate_warmup"]
-    idle += [
-        name
-        for name in ("learning_rate", "consensus_step_size")
-        if is_complete_schedule(getattr(settings, f"{name}_schedule"))
-    ]
+    for name in ("learning_rate", "consensus_step_size"):
+        if is_complete_schedule(getattr(settings, f"{name}_schedule")):
+            idle.append(name)
     if settings.reference_dataset == "none" and needs_reference(entry, settings):
         idle.append("reference_dataset")
-    used = (frozenset(builtin_fields(Settings)) - _builtin_entry_settings() | names) - {*entry.fixed, *idle}
-    return ResolvedSettings(entry, effective, used)
+    return idle
 
 
 def apply_entry_presets(settings: Settings) -> Settings:
