@@ -100,12 +100,10 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
     names = [name for name in names if name not in OPTIONAL or getattr(settings, name)]
     values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
     penalizes = isinstance(settings, ObjectiveSettings) or "penalizes" in entry.traits
-    if (
-        settings.weight_decay
-        and penalizes
-        and not ("optimizer" in resolved.used and default_weight_decay(settings.optimizer))
-    ):
-        values[L2_PENALTY] = values.pop("weight_decay")
+    if settings.weight_decay and penalizes:
+        is_decoupled = "optimizer" in resolved.used and default_weight_decay(settings.optimizer)
+        if not is_decoupled:
+            values[L2_PENALTY] = values.pop("weight_decay")
     if _exchanges_parameters(resolved):
         defaults = _mixer_defaults("parameters", for_parameters(settings))
         values[entry.parameter_mixer] = filled(defaults.keys() & names, defaults)
@@ -278,39 +276,21 @@ def build_population(
 
     `black` is the pixel value with which data augmentation pads images (see `black_pixel`).
     """
-    entry, settings, _ = resolved
+    settings = resolved.settings
     custom = groups[0].customization
     task = custom.adapt_task(infer_task(problem.y))
     # One device that holds all data sees as many examples per round as all devices together.
-    pooled = settings.devices if "pooled" in entry.traits else 1
+    pooled = settings.devices if "pooled" in resolved.entry.traits else 1
     phase = pooled * settings.batch_size, settings.local_steps, settings.local_epochs
     steps = Population((), *phase).steps_per_round(problem.private_indices.shape[1])
-    if settings.rounds * steps >= 2**31:
-        raise InputError(
-            f"{settings.rounds} rounds of {steps} steps exceed the largest step count, 2^31 - 1; run fewer rounds"
-        )
-    learning_rates = _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps)
-    optimizer = build_optimizer(settings.optimizer, learning_rates, values.get("weight_decay"))
-    if not (
-        has_own_learning_rate(settings.optimizer) or schedules.is_complete_schedule(settings.learning_rate_schedule)
-    ):
-        optimizer = CountsRounds(optimizer.init, optimizer.update)
+    optimizer, limit_step_sizes = _build_local_optimizer(settings, values, steps)
     distills = "reference_batch_size" in resolved.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = Identity(settings), tuple(groups)
 
-    def find_limit_step_size(count: Any) -> jax.Array:
-        if (momentum := find_sgd_momentum(settings.optimizer)) is None:
-            return scale_step_size(*measure_sgd(optimizer, count), values["polyak_limit"])
-        return scale_step_size(learning_rates(count), momentum, values["polyak_limit"])
-
-    @functools.cache
-    def learner(name: str, view: tuple[int, int]) -> Learner:
-        """Build the learner for a model and a feature view.
-
-        The result is cached, because algorithms detect equal architectures by checking for the same learner object.
-        """
-        built = supervised_learner(
+    @functools.cache  # algorithms recognize equal architectures by their identical learners
+    def build_learner(name: str, view: tuple[int, int]) -> Learner:
+        learner = supervised_learner(
             _build_model(settings, problem, outputs, (name, view), custom),
             with_parameter_tree(optimizer, dict(custom.trees).get(("optimizer", (name, view)))),
             task=task,
@@ -321,46 +301,80 @@ def build_population(
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
             protected="epsilon" in resolved.used,
         )
-        if "polyak_limit" in values and not built.shares_pass:  # one pass gives no separate gradient of the divergence
-            built = built._replace(step_sizes=find_limit_step_size)
-        if custom.has_full_batches:
-            built = with_full_batches(built)
-        if custom.scores:
-            shape = None if custom.has_other_outputs else custom.shape
-            built = with_scores(built, custom.scores, values["temperature"], shape)
-        if L2_PENALTY in values or "nonconvex_penalty" in values:
-            built = with_penalty(built, values.get(L2_PENALTY), values.get("nonconvex_penalty"))
-        if "sam_radius" in values:
-            built = with_sharpness_awareness(built, values["sam_radius"])
-        if "gradient_noise" in values:
-            built = with_gradient_noise(built, values["gradient_noise"] / pooled)
-        if settings.augment:
-            built = with_augmentation(built, settings.augment, black)
-        return with_some_weights(built, values["weights"][name]) if name in values.get("weights", ()) else built
+        if "polyak_limit" in values and not learner.shares_pass:  # one pass gives no gradient of the divergence alone
+            learner = learner._replace(step_sizes=limit_step_sizes)
+        learner = _wrap_learner(learner, settings, custom, values, pooled, black)
+        return with_some_weights(learner, values["weights"][name]) if name in values.get("weights", ()) else learner
 
-    def group(name: str, size: int, view: tuple[int, int]) -> Group:
-        shared = learner(name, view)
+    def build_group(group: DeviceGroup) -> Group:
+        learner = build_learner(group.model, group.view)
         if settings.proxy:
-            shared = with_proxy(shared, learner(settings.proxy, view))
-        choose = functools.partial(choose_chunk_size, name, shared, distills)
-        return Group(shared, size, settings.device_chunk or compute_once((architectures, name, view), choose))
+            learner = with_proxy(learner, build_learner(settings.proxy, group.view))
+        choose = functools.partial(choose_chunk_size, group.model, learner, distills)
+        chunk = settings.device_chunk or compute_once((architectures, group.model, group.view), choose)
+        return Group(learner, group.size, chunk)
 
-    mixing = MIXERS.parse(settings.mixing)
-    rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in resolved.used else None
-    num_clients = count_from_fraction(min(settings.client_fraction, settings.participation), settings.devices)
-    fewest = mixing.entry.fewest(*mixing.arguments)
-    if rule and entry.sends and num_clients < fewest:
-        raise InputError(
-            f"--mixing={settings.mixing} needs at least {fewest} devices in a round, but got {num_clients}"
-        )
-    heard = senders.heard(entry.sends == "soft_decisions", rule)
-    members = tuple(group(spec.model, spec.size, spec.view) for spec in groups)
+    receiver = _build_server_receiver(resolved, senders)
+    members = tuple(build_group(group) for group in groups)
     sequential = custom.sequential and not settings.device_chunk
     population = Population(
-        members, *phase, heard, server_options=server, uniform_start=custom.uniform_start, sequential=sequential
+        members, *phase, receiver, server_options=server, uniform_start=custom.uniform_start, sequential=sequential
     )
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population
+
+
+def _build_local_optimizer(
+    settings: Settings, values: Hyperparameters, steps: int
+) -> tuple[optax.GradientTransformation, Callable[[Any], jax.Array]]:
+    """Build the devices' optimizer, and the step sizes that `polyak_limit` assumes; a round has `steps` steps."""
+    if settings.rounds * steps >= 2**31:
+        raise InputError(
+            f"{settings.rounds} rounds of {steps} steps exceed the largest step count, 2^31 - 1; run fewer rounds"
+        )
+    learning_rates = _build_step_sizes(settings, "learning_rate", values["learning_rate"], steps)
+    optimizer = build_optimizer(settings.optimizer, learning_rates, values.get("weight_decay"))
+    has_own_rate = has_own_learning_rate(settings.optimizer)
+    if not has_own_rate and not schedules.is_complete_schedule(settings.learning_rate_schedule):
+        optimizer = CountsRounds(optimizer.init, optimizer.update)
+
+    def find_limit_step_size(count: Any) -> jax.Array:
+        if (momentum := find_sgd_momentum(settings.optimizer)) is None:
+            return scale_step_size(*measure_sgd(optimizer, count), values["polyak_limit"])
+        return scale_step_size(learning_rates(count), momentum, values["polyak_limit"])
+
+    return optimizer, find_limit_step_size
+
+
+def _wrap_learner(
+    learner: Learner, settings: Settings, custom: Customization, values: Hyperparameters, pooled: int, black: float
+) -> Learner:
+    """Add the run's scores, regularization and augmentation to a learner that stands for `pooled` devices."""
+    if custom.has_full_batches:
+        learner = with_full_batches(learner)
+    if custom.scores:
+        shape = None if custom.has_other_outputs else custom.shape
+        learner = with_scores(learner, custom.scores, values["temperature"], shape)
+    if L2_PENALTY in values or "nonconvex_penalty" in values:
+        learner = with_penalty(learner, values.get(L2_PENALTY), values.get("nonconvex_penalty"))
+    if "sam_radius" in values:
+        learner = with_sharpness_awareness(learner, values["sam_radius"])
+    if "gradient_noise" in values:
+        learner = with_gradient_noise(learner, values["gradient_noise"] / pooled)
+    return with_augmentation(learner, settings.augment, black) if settings.augment else learner
+
+
+def _build_server_receiver(resolved: ResolvedSettings, senders: ThreatModel) -> Callable[..., Any]:
+    """Build `Population.heard`, which applies the attack and the robust aggregation rule to a server's messages."""
+    entry, settings, used = resolved
+    spec = settings.mixing
+    mixing = MIXERS.parse(spec)
+    rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in used else None
+    num_clients = count_from_fraction(min(settings.client_fraction, settings.participation), settings.devices)
+    fewest = mixing.entry.fewest(*mixing.arguments)
+    if rule and entry.sends and num_clients < fewest:
+        raise InputError(f"--mixing={spec} needs at least {fewest} devices in a round, but got {num_clients}")
+    return senders.heard(entry.sends == "soft_decisions", rule)
 
 
 def match_weights(
