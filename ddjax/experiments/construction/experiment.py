@@ -236,24 +236,24 @@ def build_experiment(
 
 
 def _build_resolved(
-    settings: Settings,
+    requested: Settings,
     resolved: ResolvedSettings,
     mesh: jax.sharding.Mesh | None,
     like: Simulation | None,
     entering: Callable[[str], None],
     tuning_options: TuningOptions,
 ) -> Experiment:
-    (entry, effective, _), requested = resolved, settings
-    if entry.defaults:
-        settings = dataclasses.replace(settings, **{name: getattr(effective, name) for name in entry.defaults})
+    """Build the experiment. Unlike `resolved`, `settings` adds only the algorithm's defaults to `requested`."""
+    defaults = {name: getattr(resolved.settings, name) for name in resolved.entry.defaults}
+    settings = dataclasses.replace(requested, **defaults) if defaults else requested
     hyperparameters = factory.collect_hyperparameters(resolved)
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
-    mixer = factory.build_mixer(entry.mixes, effective, hyperparameters)
+    mixer = factory.build_mixer(resolved.entry.mixes, resolved.settings, hyperparameters)
     topology = factory.build_run_topology(resolved, mixer)
     groups = device_groups(settings)
-    profiles = load_profiles(effective.clock, settings.devices, settings.seed)
-    mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in entry.traits)
+    profiles = load_profiles(resolved.settings.clock, settings.devices, settings.seed)
+    mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in resolved.entry.traits)
     capacity.check_memory_before_loading(resolved, topology, groups)
 
     entering("data")
@@ -264,44 +264,20 @@ def _build_resolved(
     _record_pretrained_models(settings, facts)
 
     entering("compiling")
-    outputs = facts["outputs"]
-    problem, groups = _customize_task(effective, problem, facts, groups)
-    if get_conventions(settings).samples_disagreement and not isinstance(effective, ObjectiveSettings):
-        groups = _customize_groups(groups, disagreement_sample=_DISAGREEMENT_SAMPLE)
-    if get_conventions(settings).uniform_start or isinstance(effective, ObjectiveSettings):
-        groups = _customize_groups(groups, uniform_start=True)
+    problem, groups = _attach_customization(resolved.settings, problem, facts, groups)
     resolved = _with_default_views(resolved, problem, facts, groups)
-    effective = resolved.settings
-    problem = draw_byzantine_devices(effective, settings.seed).poison(problem, outputs)
-    if settings.weights:
-        hyperparameters["weights"] = _match_weights(effective, problem, facts, groups, hyperparameters["weights"])
-    if effective.frozen:
-        groups = _freeze_parameters(effective, problem, outputs, groups, hyperparameters.get("weights", {}))
-    if "pooled" in entry.traits:
+    problem = draw_byzantine_devices(resolved.settings, settings.seed).poison(problem, facts["outputs"])
+    groups = _match_and_freeze_weights(resolved.settings, problem, facts, groups, hyperparameters)
+    if "pooled" in resolved.entry.traits:
         problem, groups = _pool_devices(settings, problem, groups)
 
     # The compiled program gets only shapes, so that it does not keep the data in memory.
     shapes = tree_shapes(problem)
     step_size = factory.consensus_step_size(resolved, mixer, topology)
     hyperparameters["consensus_step_size"] = step_size or 0.0
-    groups = _fit_optimizers(resolved, shapes, facts, groups, hyperparameters)
-    hyperparameters["learning_rate"] = settings.learning_rate or SGD_RATE
-    arguments = resolved, problem, outputs, groups, {**hyperparameters}
-    build_population = functools.partial(factory.build_population, *arguments)
-    has_choco_step = requested.choco_step_size or "choco_step_size" in entry.fixed
-    if get_conventions(settings).adapts_choco_step and not has_choco_step:
-        hyperparameters |= choose_choco_steps(resolved, shapes, topology, hyperparameters, build_population)
-    if meshes.is_faster_in_sequence(mesh, resolved, problem, build_population):
-        groups = _customize_groups(groups, sequential=True)
-    default_rate = None
-    if not settings.learning_rate:
-        custom = groups[0].customization
-        default_rate = choose_learning_rate(resolved, problem, training_inputs, facts, custom, build_population)
-        hyperparameters["learning_rate"] = default_rate.rate
-        if "polyak_limit" in hyperparameters:
-            hyperparameters["polyak_limit"] *= default_rate.limit_factor
-
     assembler = _Assembler(requested, settings, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
+    assembler = assembler.fit_optimizers(resolved)
+    assembler, default_rate = assembler.choose_defaults(resolved, topology, problem, training_inputs)
     assembler = assembler.fit_mesh(resolved, problem)
     if settings.epsilon:
         problem = assembler.calibrate_noise(resolved, problem)
@@ -338,6 +314,41 @@ class _Assembler(NamedTuple):
     def _build_population(self, resolved: ResolvedSettings) -> Population:
         arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
         return factory.build_population(resolved, *arguments, black=self._black)
+
+    def fit_optimizers(self, resolved: ResolvedSettings) -> "_Assembler":
+        """Attach the trees that the user's optimizers need, try a step, and note how models and optimizers are used."""
+        outputs = self.facts["outputs"]
+        trial = {**self.hyperparameters, "learning_rate": 1.0}
+        build_models = functools.partial(factory.build_models, resolved.settings, self.shapes, outputs, self.groups)
+        trees, optimizer_notes = optimizers.fit_parameter_trees(resolved, trial, build_models)
+        groups = _customize_groups(self.groups, trees=trees)
+        build_trial = functools.partial(factory.build_population, resolved, self.shapes, outputs, groups, trial)
+        optimizers.check_steps(resolved, trial, build_trial, dict(trees))
+        model_notes = factory.describe_models(resolved.settings, self.shapes, outputs, groups)
+        self.facts["notes"] = [*self.facts["notes"], *model_notes, *optimizer_notes]
+        return self._replace(groups=groups)
+
+    def choose_defaults(
+        self, resolved: ResolvedSettings, topology: Topology, problem: Problem, training_inputs: Any
+    ) -> tuple["_Assembler", DefaultRate | None]:
+        """Choose CHOCO's step sizes and the learning rate unless they are given, and whether to train in sequence."""
+        groups = self.groups
+        values: dict[str, Any] = {**self.hyperparameters, "learning_rate": self.settings.learning_rate or SGD_RATE}
+        arguments = resolved, problem, self.facts["outputs"], groups, {**values}
+        build_population = functools.partial(factory.build_population, *arguments)
+        has_choco_step = self.requested.choco_step_size or "choco_step_size" in resolved.entry.fixed
+        if get_conventions(self.settings).adapts_choco_step and not has_choco_step:
+            values |= choose_choco_steps(resolved, self.shapes, topology, values, build_population)
+        if meshes.is_faster_in_sequence(self.mesh, resolved, problem, build_population):
+            groups = _customize_groups(groups, sequential=True)
+        default = None
+        if not self.settings.learning_rate:
+            custom = groups[0].customization
+            default = choose_learning_rate(resolved, problem, training_inputs, self.facts, custom, build_population)
+            values["learning_rate"] = default.rate
+            if "polyak_limit" in values:
+                values["polyak_limit"] *= default.limit_factor
+        return self._replace(groups=groups, hyperparameters=values), default
 
     def fit_mesh(self, resolved: ResolvedSettings, problem: Problem) -> "_Assembler":
         """Return an assembler whose mesh has no more host devices than a round keeps busy."""
@@ -473,38 +484,19 @@ def _pool_devices(settings: Settings, problem: Problem, groups: list[DeviceGroup
     return data.pool(problem), [groups[0]._replace(size=1)]
 
 
-def _fit_optimizers(
-    resolved: ResolvedSettings,
-    shapes: Problem,
-    facts: data.Metadata,
-    groups: list[DeviceGroup],
-    values: Hyperparameters,
-) -> list[DeviceGroup]:
-    """Attach the trees that the user's optimizers need, try a step, and note how models and optimizers are called."""
-    outputs = facts["outputs"]
-    trial = {**values, "learning_rate": 1.0}
-    build_models = functools.partial(factory.build_models, resolved.settings, shapes, outputs, groups)
-    trees, notes = optimizers.fit_parameter_trees(resolved, trial, build_models)
-    groups = _customize_groups(groups, trees=trees)
-    build_trial = functools.partial(factory.build_population, resolved, shapes, outputs, groups, trial)
-    optimizers.check_steps(resolved, trial, build_trial, dict(trees))
-    facts["notes"] = [*facts["notes"], *factory.describe_models(resolved.settings, shapes, outputs, groups), *notes]
-    return groups
-
-
 def _customize_groups(groups: list[DeviceGroup], **changes: Any) -> list[DeviceGroup]:
     """Replace attributes of the `Customization` that all groups share."""
     return [group._replace(customization=group.customization._replace(**changes)) for group in groups]
 
 
-def _customize_task(
+def _attach_customization(
     settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
 ) -> tuple[Problem, list[DeviceGroup]]:
-    """Attach the user's loss and metrics to the groups of devices; see `own_task.attach_own_task`."""
-    for name in ("loss_function", "frozen") if isinstance(settings, ObjectiveSettings) else ():
+    """Attach the user's loss and metrics (see `own_task.attach_own_task`) and the run's conventions to the groups."""
+    is_study = isinstance(settings, ObjectiveSettings)
+    for name in ("loss_function", "frozen") if is_study else ():
         if getattr(settings, name):
             raise InputError(f"a convergence study does not take --{name}; give it a ddjax.DeviceLoss instead")
-
     cache = ModelCache({})
 
     def build_models(custom: Customization) -> list[Constructor]:
@@ -515,6 +507,10 @@ def _customize_task(
     if custom.loss:
         inputs.check_task(settings, problem, custom.has_logits)
     custom = assumptions.check_models(settings, problem, facts, custom, build_models(custom))
+    if get_conventions(settings).samples_disagreement and not is_study:
+        custom = custom._replace(disagreement_sample=_DISAGREEMENT_SAMPLE)
+    if get_conventions(settings).uniform_start or is_study:
+        custom = custom._replace(uniform_start=True)
     return problem, _customize_groups(groups, **custom._replace(models=cache)._asdict())
 
 
@@ -524,9 +520,8 @@ def _match_weights(
     """Return the `loaded` weights that each model uses, and record the others in the metadata `facts`."""
     shapes = tree_shapes(problem)
     task = groups[0].customization.adapt_task(infer_task(problem.y))
-    models = {
-        name: model for (name, _), model in factory.build_models(settings, shapes, facts["outputs"], groups).items()
-    }
+    constructors = factory.build_models(settings, shapes, facts["outputs"], groups)
+    models = {name: model for (name, _), model in constructors.items()}
     schema = weights.describe_schema(facts)
     used = {}
     facts["weights"] = {}
@@ -542,11 +537,16 @@ def _match_weights(
     return used
 
 
-def _freeze_parameters(
-    settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup], loaded: dict[str, dict[str, Any]]
+def _match_and_freeze_weights(
+    settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup], values: dict[str, Any]
 ) -> list[DeviceGroup]:
-    """Attach the frozen parameters to the groups of devices, and remove their values from the `loaded` weights."""
-    frozen = freeze_parameters(settings, factory.build_models(settings, problem, outputs, groups), loaded)
+    """Attach the frozen parameters to the groups, and leave in `values` only the loaded weights that devices train."""
+    if "weights" in values:
+        values["weights"] = _match_weights(settings, problem, facts, groups, values["weights"])
+    if not settings.frozen:
+        return groups
+    loaded = values.get("weights", {})
+    frozen = freeze_parameters(settings, factory.build_models(settings, problem, facts["outputs"], groups), loaded)
     for (name, _), parameters in frozen.items():
         if name in loaded:
             loaded[name] = {key: array for key, array in loaded[name].items() if key not in parameters.arrays}
