@@ -40,13 +40,14 @@ class Examples:
       example_shape: shape of one example.
       layout: number of simulated devices with each model architecture, in device order; these numbers determine how the
         rows are sharded. Empty if the rows are replicated. Every shard has the same number of rows.
-      levels: the scaled value of each of the 256 bytes, if the rows hold unscaled pixels to save memory; else empty.
+      scaling: the scalars `(offset, scale)` if the rows hold unscaled pixels, which become `(rows − offset) / scale`
+        when they are read; otherwise empty.
     """
 
     rows: Any
     example_shape: tuple[int, ...] = dataclasses.field(metadata={"static": True})
     layout: tuple[int, ...] = dataclasses.field(default=(), metadata={"static": True})
-    levels: tuple[np.floating, ...] = dataclasses.field(default=(), metadata={"static": True}, repr=False)
+    scaling: tuple[Any, ...] = ()
 
     @property
     def spread(self) -> bool:
@@ -66,14 +67,13 @@ class Examples:
     @property
     def dtype(self) -> np.dtype:
         """Dtype of the array."""
-        return self.levels[0].dtype if self.levels else self.rows.dtype
+        return self.scaling[0].dtype if self.scaling else self.rows.dtype
 
     def _scale(self, rows: Any) -> Any:
-        """Look up scaled pixels, which are thus the same bit by bit as if the host had scaled them."""
-        if not self.levels:
+        if not self.scaling:
             return rows
-        levels = np.array(self.levels)
-        return levels[rows] if isinstance(rows, np.ndarray) else jnp.asarray(levels).at[rows].get(mode="clip")
+        offset, scale = self.scaling
+        return (rows.astype(self.dtype) - offset) * (1 / scale)  # a CPU would take longer to divide than to read floats
 
     def __len__(self) -> int:
         return self.shape[0]
@@ -83,7 +83,8 @@ class Examples:
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         """Return all examples as a NumPy array in host memory."""
-        return np.asarray(self._scale(sharding.to_host(self.rows)), dtype).reshape(self.shape)
+        on_host = jax.tree.map(sharding.to_host, self)
+        return np.asarray(on_host._scale(on_host.rows), dtype).reshape(self.shape)
 
     def __jax_array__(self) -> jax.Array:
         """Return all examples, for functions of `jax.numpy`."""
@@ -125,8 +126,8 @@ for _name in ["lt", "le", "gt", "ge", "ne", "neg", "abs", "invert"]:
 def as_flat_examples(x: Any) -> Examples:
     """Flatten examples `[M, …]` to one row each, without sharding them; `x` may be a `jax.ShapeDtypeStruct`."""
     if isinstance(x, Examples):
-        is_lazy = x.levels and not isinstance(x.rows, jax.Array | jax.ShapeDtypeStruct)
-        return dataclasses.replace(x, rows=np.asarray(x.rows)) if is_lazy else x
+        is_lazy = x.scaling and not isinstance(x.rows, jax.Array | jax.ShapeDtypeStruct)
+        return dataclasses.replace(x, rows=_read_rows(x.rows)) if is_lazy else x
     rows = (len(x), math.prod(x.shape[1:])) if x.ndim > 1 else x.shape
     if isinstance(x, jax.ShapeDtypeStruct):
         return Examples(jax.ShapeDtypeStruct(rows, x.dtype), tuple(x.shape[1:]))
@@ -157,7 +158,7 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
     devices, max_examples = indices.shape
     selection = take_rows([x.rows for x in data], indices)
     arrivals = [jax.lax.collapse(rows, 0, 2) for rows in sharding.pad_to_shards(selection)]
-    examples = (Examples(rows, x.example_shape, (devices,), x.levels) for rows, x in zip(arrivals, data, strict=True))
+    examples = (Examples(rows, x.example_shape, (devices,), x.scaling) for rows, x in zip(arrivals, data, strict=True))
     return jnp.arange(indices.size).reshape(devices, max_examples), *examples
 
 
@@ -218,8 +219,9 @@ class Layout(NamedTuple):
 
     def lay(self, x: Any, mesh: Mesh) -> Examples:
         """Distribute examples `[M, …]` over the shards in this layout; `x` may be a `jax.ShapeDtypeStruct`."""
-        if isinstance(x, Examples) and x.levels:
-            return dataclasses.replace(x, rows=self.lay(x.rows, mesh).rows, layout=self.groups)
+        if isinstance(x, Examples) and x.scaling:
+            scaling = sharding.place_on_mesh(x.scaling, sharding.replicated_sharding(mesh))
+            return Examples(self.lay(x.rows, mesh).rows, x.example_shape, self.groups, scaling)
         example_shape = tuple(x.shape[1:])
         spread = sharding.leading_axis_sharding(mesh)
         shape = (self.total, math.prod(example_shape)) if example_shape else (self.total,)

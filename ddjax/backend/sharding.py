@@ -181,13 +181,16 @@ def map_padded_shards(function: Callable[..., PyTree], shared: PyTree, *argument
     def is_spread(node: Any) -> bool:
         return getattr(node, "spread", False) is True
 
+    def choose_specs(node: Any) -> Any:
+        return jax.tree.map(lambda leaf: P(AXIS) if is_spread(node) and leaf.ndim else P(), node)
+
     for node in jax.tree.leaves(shared, is_leaf=is_spread):
         if is_spread(node) and devices not in node.layout:
             raise ValueError(
                 f"private examples are spread for groups of {node.layout} devices, but {devices} devices are mapped; "
                 "the state of an algorithm must have `devices`, a stacked pytree for each group of one architecture"
             )
-    split = jax.tree.map(lambda node: P(AXIS) if is_spread(node) else P(), shared, is_leaf=is_spread)
+    split = jax.tree.map(choose_specs, shared, is_leaf=is_spread)
     specs = (split, *(P(AXIS) for _ in arguments))
     return jax.shard_map(function, in_specs=specs, out_specs=P(AXIS), check_vma=False)(shared, *padded)
 

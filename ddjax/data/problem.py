@@ -301,8 +301,10 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     y: Any = y_train[private]
     if options.shards == 1 or options.feature_shift:  # otherwise, each shard later preprocesses only its own rows
         x = x[:]
-    if isinstance(x, LazyRows) and x_scaling and is_worth_keeping_bytes(dataset.x_train, len(private), x_scaling):
+    is_lazy = isinstance(x, LazyRows)
+    if is_lazy and x_scaling and is_worth_keeping_bytes(dataset.x_train, len(private), x_scaling, trains=True):
         x = keep_bytes(dataset.x_train, private, x_scaling)
+    if is_lazy and x_scaling and is_worth_keeping_bytes(dataset.x_test, len(private), x_scaling, trains=False):
         x_test: Any = as_flat_examples(keep_bytes(dataset.x_test, test, x_scaling))
     else:
         x_test = prepare_rows(dataset.x_test, test)

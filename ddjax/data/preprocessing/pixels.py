@@ -3,23 +3,27 @@
 import math
 from typing import Any
 
+import jax
 import numpy as np
 
 from ddjax.backend.placement import Examples
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.rows import LazyRows
+from ddjax.types import working_dtype
 
-# Values, which take 1 GB in float32. The scale is a constant of the programs, so a sweep then compiles for each seed.
-_MANY = 2**28
+_MANY = 2**28  # values, which take 1 GB in float32
+_BEYOND_CACHE = 2**21  # values; a CPU then takes longer to fetch a minibatch of floats than to scale one of bytes
 
 
-def is_worth_keeping_bytes(x: Any, count: int, scaling: Scaling) -> bool:
-    """Return whether `keep_bytes` applies to `count` of the examples `x`, and saves much memory."""
-    return x.dtype == np.uint8 and not scaling.offset.ndim and count * math.prod(x.shape[1:]) > _MANY
+def is_worth_keeping_bytes(x: Any, count: int, scaling: Scaling, *, trains: bool) -> bool:
+    """Return whether `keep_bytes` applies to the examples `x`, and saves memory or time with `count` private ones."""
+    least = _BEYOND_CACHE if trains and jax.default_backend() == "cpu" else _MANY
+    return x.dtype == np.uint8 and not scaling.offset.ndim and count * math.prod(x.shape[1:]) > least
 
 
 def keep_bytes(x: Any, rows: np.ndarray, scaling: Scaling) -> Examples:
-    """Return examples that behave like `scaling.apply(x, rows)`, and that are copied only when they are placed."""
+    """Return examples that equal `scaling.apply(x, rows)` up to rounding, and are copied only when they are placed."""
     width = math.prod(x.shape[1:])
     flat = LazyRows(x, rows, lambda block, rows: block[rows].reshape(len(rows), width))
-    return Examples(flat, x.shape[1:], levels=tuple(scaling.apply(np.arange(256))))
+    dtype = working_dtype()
+    return Examples(flat, x.shape[1:], scaling=(scaling.offset.astype(dtype), scaling.scale.astype(dtype)))
