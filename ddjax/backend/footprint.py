@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ddjax.backend.unstable import Var, is_literal, is_program, list_inner_programs
+from ddjax.backend.unstable import Var, is_literal, is_program, list_inner_programs, walk_equations
 
 KERNEL_PRIMITIVE = "ddjax_kernel"  # see `models.kernels.primitive`
 
@@ -65,7 +65,7 @@ def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadde
 
 def operation_count(jaxpr: Any) -> int:
     """Count the primitive operations in a jaxpr; the body of a loop counts once."""
-    return len(jaxpr.eqns) + sum(operation_count(p) for e in jaxpr.eqns for p in list_inner_programs(e.params))
+    return sum(1 for _ in walk_equations(jaxpr))
 
 
 def outline_program(jaxpr: Any) -> Iterator[tuple]:
@@ -74,12 +74,10 @@ def outline_program(jaxpr: Any) -> Iterator[tuple]:
     The length is `None` unless the operation is a scan. Input shapes are listed only for matrix multiplications,
     convolutions and the CPU kernels.
     """
-    for equation in jaxpr.eqns:
+    for equation in walk_equations(jaxpr):
         name = equation.primitive.name
         costly = name in ("dot_general", "conv_general_dilated", KERNEL_PRIMITIVE)
         yield name, equation.params.get("length"), [variable.aval.shape for variable in equation.invars if costly]
-        for inner in list_inner_programs(equation.params):
-            yield from outline_program(inner)
 
 
 def matmul_flops(jaxpr: Any) -> Iterator[float]:

@@ -6,7 +6,7 @@ programs (jaxprs). Each interface is looked up when it is used, so its removal a
 
 import dataclasses
 import pkgutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import jax
@@ -115,6 +115,14 @@ def list_inner_programs(params: Mapping[str, Any]) -> list[Jaxpr]:
     """Return the jaxprs among the parameters of an equation, such as the body of a loop."""
     values = [value for param in params.values() for value in (param if isinstance(param, tuple | list) else [param])]
     return [open_program(value) for value in values if is_program(value)]
+
+
+def walk_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
+    """Yield each equation of a jaxpr, followed by those of the jaxprs among its parameters."""
+    for equation in program.eqns:
+        yield equation
+        for inner in list_inner_programs(equation.params):
+            yield from walk_equations(inner)
 
 
 def map_equations(function: Callable[[JaxprEqn], JaxprEqn], program: Any) -> Any:

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 
 from ddjax.backend.memo import compute_once
-from ddjax.backend.unstable import Jaxpr, list_inner_programs, open_program
+from ddjax.backend.unstable import Jaxpr, open_program, walk_equations
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.networks import Faulty
@@ -58,10 +58,8 @@ def _ignores_padding(problem: Problem, blueprint: Blueprint, values: Hyperparame
 
 def _list_computed_arrays(program: Jaxpr) -> Iterator[tuple]:
     """Yield the operation, the length of a scan and the shape for each array that does not hold indices."""
-    for equation in program.eqns:
+    for equation in walk_equations(program):
         results: list[Any] = [variable.aval for variable in equation.outvars]
         name = equation.primitive.name
         length = equation.params.get("length")
         yield from ((name, length, result.shape) for result in results if result.dtype != np.int32)
-        for inner in list_inner_programs(equation.params):
-            yield from _list_computed_arrays(inner)

@@ -22,7 +22,7 @@ import numpy as np
 from flax import linen, nnx
 
 from ddjax.experiments.options.identity import is_option, read_fields, read_user_module
-from ddjax.experiments.options.libraries import is_library, is_library_file
+from ddjax.experiments.options.libraries import is_library, is_library_file, walk_code
 from ddjax.experiments.options.objects import read_arrays
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.recognition import find_library, is_pair, is_torch
@@ -120,7 +120,7 @@ class _Walk:
             parts = [*map(inspect.unwrap, [*members, *(getattr(value, name) for name in ("__init__", "__call__"))])]
             parts = [part for part in parts if self.follows(part, value.__module__)]
         elif isinstance(value, types.FunctionType):
-            names = sorted(set(_global_names(value.__code__)) & value.__globals__.keys())
+            names = sorted(_global_names(value.__code__) & value.__globals__.keys())
             used = [value.__globals__[name] for name in names]
             cells = [_read_cell(cell) for cell in value.__closure__ or () if cell != types.CellType()]
             parts = [value.__code__, value.__defaults__, value.__kwdefaults__, *cells]
@@ -348,11 +348,8 @@ def _is_input(stream: io.IOBase) -> bool:
     return not (stream.closed or stream.writable())
 
 
-def _global_names(code: types.CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _global_names(constant)
+def _global_names(code: types.CodeType) -> set[str]:
+    return {name for inner in walk_code(code) for name in inner.co_names}
 
 
 def expose_contents(model: Any) -> Any:

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from flax import linen, nnx
 
 from ddjax.backend.mistakes import restore_rank_promotion
-from ddjax.backend.unstable import Jaxpr, JaxprEqn, list_inner_programs, open_program
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, open_program, walk_equations
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS, find_prediction
 from ddjax.models.flax.functional import FunctionalModule
@@ -187,7 +187,7 @@ def _examine(
     if not evaluation.program.outvars:
         raise InputError("it returns no array")
     shape = evaluation.program.outvars[0].aval.shape  # type: ignore[attr-defined]
-    equations = [*_list_equations(evaluation.program)]
+    equations = [*walk_equations(evaluation.program)]
     convolutions = [step for step in equations if step.primitive.name == "conv_general_dilated"]
     has_pooling = any(step.primitive.name.startswith("reduce_window") for step in equations)
     if causal and shape[:-1] != x.shape:
@@ -352,13 +352,6 @@ def _is_pair(module: nnx.Module) -> bool:
     return isinstance(module, FunctionalModule) and not module._functions().is_linen
 
 
-def _list_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
-    for step in program.eqns:
-        yield step
-        for inner in list_inner_programs(step.params):
-            yield from _list_equations(inner)
-
-
 def _depends(program: Jaxpr, inputs: Sequence[Any], results: Sequence[Any]) -> bool:
     """Return whether any of the `results` is computed from any of the `inputs`."""
     reached = {*map(id, inputs)}  # by identity, because the literals of a program cannot be hashed
@@ -370,7 +363,7 @@ def _depends(program: Jaxpr, inputs: Sequence[Any], results: Sequence[Any]) -> b
 
 def _is_random(program: Jaxpr) -> bool:
     """Return whether a program draws random numbers, and its results depend on its key, which is its last input."""
-    draws = any(step.primitive.name.startswith(("random_bits", "random_gamma")) for step in _list_equations(program))
+    draws = any(step.primitive.name.startswith(("random_bits", "random_gamma")) for step in walk_equations(program))
     return draws and _depends(program, program.invars[-1:], program.outvars)
 
 
