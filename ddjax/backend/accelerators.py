@@ -2,11 +2,12 @@
 
 import contextlib
 import re
-from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
 
 import jax
+
+from ddjax.backend.contexts import set_temporarily
 
 _ASSUMED: ContextVar[int] = ContextVar("free_memory", default=0)
 _SMALL_GPU_BYTES = 12 * 10**9  # about what JAX may use of a T4
@@ -40,14 +41,9 @@ def current_accelerator() -> Any:
     return default if isinstance(default, jax.Device) else jax.local_devices()[0]
 
 
-@contextlib.contextmanager
-def assume_free_memory(size: int) -> Iterator[None]:
+def assume_free_memory(size: int) -> contextlib.AbstractContextManager[None]:
     """Trace for `size` free bytes, unless that is 0, so that a program does not depend on the runs beside it."""
-    token = _ASSUMED.set(size)
-    try:
-        yield
-    finally:
-        _ASSUMED.reset(token)
+    return set_temporarily(_ASSUMED, size)
 
 
 def plannable_memory() -> int | None:

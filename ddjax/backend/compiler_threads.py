@@ -12,6 +12,7 @@ from contextvars import ContextVar
 import jax
 
 from ddjax.backend import sharding
+from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.host import available_cores, available_host_memory
 
 _MOST_THREADS = 16  # Python lowers programs too slowly to keep more threads busy
@@ -87,14 +88,9 @@ def count_compiler_threads() -> int:
     return min(available_cores() - 1, available_host_memory() // _BYTES_PER_THREAD, _MOST_THREADS)
 
 
-@contextlib.contextmanager
-def use_compiler_threads(threads: CompilerThreads | None) -> Iterator[None]:
+def use_compiler_threads(threads: CompilerThreads | None) -> contextlib.AbstractContextManager[None]:
     """Let `submit_compilation` queue its programs for these threads, instead of starting a thread for each."""
-    token = _THREADS.set(threads)
-    try:
-        yield
-    finally:
-        _THREADS.reset(token)
+    return set_temporarily(_THREADS, threads)
 
 
 def spans_gpus(mesh: jax.sharding.Mesh) -> bool:

@@ -4,12 +4,14 @@ import contextlib
 import gc
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import jax
 import numpy as np
+
+from ddjax.backend.contexts import set_temporarily
 
 T = TypeVar("T")
 _ENTRIES = 256  # results that are kept at most, because they also hold objects whose size is unknown
@@ -86,14 +88,9 @@ class Memo:
 _MEMO: ContextVar[Memo | None] = ContextVar("memo", default=None)
 
 
-@contextlib.contextmanager
-def share_results(memo: Memo) -> Iterator[None]:
+def share_results(memo: Memo) -> contextlib.AbstractContextManager[None]:
     """Let `compute_once` use `memo` in this thread, inside the `with` block."""
-    token = _MEMO.set(memo)
-    try:
-        yield
-    finally:
-        _MEMO.reset(token)
+    return set_temporarily(_MEMO, memo)
 
 
 def is_sharing() -> bool:

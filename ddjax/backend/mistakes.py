@@ -15,6 +15,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.eager import is_eager
 from ddjax.backend.unstable import is_literal, list_constants, list_inner_programs, open_program
 from ddjax.errors import InputError
@@ -54,12 +55,9 @@ _USERS_RANK_PROMOTION: ContextVar[str] = ContextVar("rank_promotion", default=""
 def allow_rank_promotion() -> Iterator[None]:
     """Let ddjax's code in the `with` block broadcast between ranks, whatever `jax_numpy_rank_promotion` is."""
     mode = jax.numpy_rank_promotion.value
-    token = _USERS_RANK_PROMOTION.set(_USERS_RANK_PROMOTION.get() if mode == "allow" else mode)  # blocks may be nested
-    try:
-        with jax.numpy_rank_promotion("allow"):
-            yield
-    finally:
-        _USERS_RANK_PROMOTION.reset(token)
+    users_mode = _USERS_RANK_PROMOTION.get() if mode == "allow" else mode  # blocks may be nested
+    with set_temporarily(_USERS_RANK_PROMOTION, users_mode), jax.numpy_rank_promotion("allow"):
+        yield
 
 
 @contextlib.contextmanager

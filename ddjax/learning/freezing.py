@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.contexts import set_temporarily
 from ddjax.stacked import fill_missing
 from ddjax.types import Device, Learner, PyTree, StepInfo
 
@@ -23,11 +24,8 @@ def with_frozen_parameters(learner: Learner, select: Callable[[PyTree], PyTree])
     """
 
     def gradient(*arguments: Any, **options: Any) -> tuple[PyTree, StepInfo]:
-        token = _select_trained.set(select)
-        try:
+        with set_temporarily(_select_trained, select):
             gradients, info = learner.gradient(*arguments, **options)
-        finally:
-            _select_trained.reset(token)
         return fill_missing(select(gradients), jax.tree.map(jnp.zeros_like, gradients)), info  # without DP-SGD's noise
 
     def update(device: Device, gradient: PyTree) -> Device:

@@ -4,10 +4,11 @@ import contextlib
 import contextvars
 import hashlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ddjax.backend.contexts import set_temporarily
 from ddjax.errors import InputError, missing_file_error
 
 
@@ -34,14 +35,9 @@ class Origin(NamedTuple):
 _pinned: contextvars.ContextVar[Mapping[str, Origin]] = contextvars.ContextVar("pinned")
 
 
-@contextlib.contextmanager
-def pin_origins(origins: Mapping[str, Origin]) -> Iterator[None]:
+def pin_origins(origins: Mapping[str, Origin]) -> contextlib.AbstractContextManager[None]:
     """Inside this `with` block, load each model named in `origins` from the location and version recorded there."""
-    token = _pinned.set(origins)
-    try:
-        yield
-    finally:
-        _pinned.reset(token)
+    return set_temporarily(_pinned, origins)
 
 
 def find_origin(name: str) -> Origin:

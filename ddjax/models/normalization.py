@@ -11,6 +11,7 @@ import jax.numpy as jnp
 from flax import linen, nnx
 from jax import lax
 
+from ddjax.backend.contexts import set_temporarily
 from ddjax.errors import InputError
 from ddjax.models.kernels import operations as kernels
 
@@ -26,11 +27,8 @@ def weighted_examples(weight: jax.Array | None) -> Iterator[list[None]]:
     same weight. The context manager yields a list, which stays empty unless a layer reads the example weights.
     """
     readers: list[None] = []
-    token = _WEIGHTS.set((weight, readers))
-    try:
+    with set_temporarily(_WEIGHTS, (weight, readers)):
         yield readers
-    finally:
-        _WEIGHTS.reset(token)
 
 
 def batch_norm(

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
+from ddjax.backend.contexts import set_temporarily
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import ADDED_SECTION, Field, Role, Sweep, builtin_fields
 from ddjax.mixing import MIXERS
@@ -115,11 +116,8 @@ def replace_settings(settings: Any, values: Mapping[str, Any]) -> Any:
 @contextlib.contextmanager
 def offer_parameters(keywords: Mapping[str, Any]) -> Iterator[None]:
     """Within this `with` block, also accept the parameters of entries that the keywords pass as objects."""
-    token = _offered.set((*_offered.get(), *_find_entries(keywords)))
-    try:
+    with set_temporarily(_offered, (*_offered.get(), *_find_entries(keywords))):
         yield
-    finally:
-        _offered.reset(token)
 
 
 def _find_entries(value: Any) -> list[ConfiguredEntry]:

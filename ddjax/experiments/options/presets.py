@@ -1,21 +1,17 @@
 """Presets: values that ddjax supplies and a later release may change, from packaged flag files and `--recommended`."""
 
 import contextlib
-from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
+
+from ddjax.backend.contexts import set_temporarily
 
 _RECORD: ContextVar[dict[str, Any] | None] = ContextVar("presets", default=None)
 
 
-@contextlib.contextmanager
-def pin_presets(record: dict[str, Any] | None) -> Iterator[None]:
+def pin_presets(record: dict[str, Any] | None) -> contextlib.AbstractContextManager[None]:
     """Within this `with` block, take the presets that `record` has from there, and add the others to it."""
-    token = _RECORD.set(record)
-    try:
-        yield
-    finally:
-        _RECORD.reset(token)
+    return set_temporarily(_RECORD, record)
 
 
 def resolve_preset(name: str, current: Any) -> Any:

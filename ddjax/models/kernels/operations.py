@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -13,6 +13,7 @@ import numpy as np
 from jax import lax
 
 from ddjax.backend import sharding
+from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.fallbacks import passes_probe
 from ddjax.models import convolution as products
 from ddjax.models.kernels.compilation import load_kernels
@@ -22,14 +23,9 @@ from ddjax.types import working_dtype
 _ALLOWED: ContextVar[bool] = ContextVar("kernels", default=True)
 
 
-@contextlib.contextmanager
-def allow_kernels(allowed: bool) -> Iterator[None]:
+def allow_kernels(allowed: bool) -> contextlib.AbstractContextManager[None]:
     """Set whether layers that are traced inside this `with` block may use the CPU kernels."""
-    token = _ALLOWED.set(allowed)
-    try:
-        yield
-    finally:
-        _ALLOWED.reset(token)
+    return set_temporarily(_ALLOWED, allowed)
 
 
 def explain_unavailable() -> str:
