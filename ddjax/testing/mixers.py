@@ -77,7 +77,7 @@ def check_mixer(
         check_traffic(sent, mixer.message_bytes(x, leading), (_DEVICES, _DEVICES), _DEVICES)
         if keeps_mean:
             _check_mean(x, mixed)
-        _check_rows(mixer, state, x, leading)
+        _check_rows(state, x, leading)
     if jax.device_count() > 1:
         _check_shards(mixer, dense)
     with jax.enable_x64(True):
@@ -126,7 +126,7 @@ def _check_mean(x: PyTree, mixed: PyTree) -> None:
     assert_trees_close(mean_after, mean_before, "the mean over devices")
 
 
-def _check_rows(mixer: Mixer, state: MixerState, x: PyTree, leading: int) -> None:
+def _check_rows(state: MixerState, x: PyTree, leading: int) -> None:
     start = jax.tree.leaves(x)[0].shape[:leading]
     for leaf in jax.tree.leaves(state.rows):
         assert leaf.shape[:leading] == start, (
