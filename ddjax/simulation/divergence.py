@@ -10,7 +10,7 @@ from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.types import Algorithm, Info, Problem, working_dtype
 
 # A device has diverged if its smoothed private loss is more than this many times the loss at the start.
-FACTOR = 30.0
+FACTOR = 30.0  # healthy runs stay far below this factor, and broken runs exceed it
 _DECAY = 0.95  # decay of the moving average per optimizer step, so that one bad minibatch does not count as divergence
 _EXAMPLES = 16  # private examples, from all devices, on which the models are evaluated before the first round
 

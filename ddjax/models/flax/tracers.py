@@ -2,7 +2,7 @@
 
 NNX tests with `isinstance(value, Union[jax.Array, …])` whether an attribute is an array. In Python 3.11, 3.12.1 and
 3.13.0, a `Union` looks only at the class of the value, which for a tracer is no subclass of `jax.Array`. A plain array
-of a module that is constructed under a trace then becomes a static field, and the tracer leaks.
+of a module that is constructed under a trace then becomes a static field, and the tracer leaks. The test has no hook.
 """
 
 import sys
