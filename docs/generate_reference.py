@@ -54,6 +54,9 @@ def format_row(field, in_run):
     """Return the table row of a setting; `in_run` says whether it is a setting of `ddjax train`."""
     default = str(field.default).lower() if field.kind is bool else field.default
     text = escape_markdown(field.help + field.choices + (used_by(field) if in_run else ""))
+    original = list_shipped_fields(Settings).get(field.name)
+    if not in_run and original and original.help == field.help:
+        text = "As in `ddjax train`."
     unit = f" ({field.unit})" if field.unit else ""
     code = "" if default in ("", ()) else f"`{default}`"
     return f"| `--{field.flag}`{unit} | {field.default_text or code} | {text} |"
