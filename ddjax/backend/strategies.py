@@ -5,9 +5,9 @@ bandwidth of a chip, and were checked against the programs that the compilers ge
 setting can override each rule, and `--autotune` chooses strategies by timing them instead.
 """
 
-import contextlib
 import math
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple
 
@@ -15,6 +15,7 @@ import jax
 import jaxlib
 
 from ddjax.backend.accelerators import plannable_memory
+from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.fallbacks import drop_unsupported_options
 from ddjax.backend.host import available_cores
 
@@ -103,6 +104,8 @@ def choose_micro_batch(platform: str, convolutional: bool) -> int:
 # activations on reference examples take most of the cache.
 _CHUNK_BYTES = 2**19
 _DISTILLING_BYTES = 2**17
+# Bytes of the minibatches of a chunk, fitted to linear models and small MLPs with caches of 1 MB per core.
+_MINIBATCH_BYTES = 110_000
 # Bytes of parameters from which a GPU trains one convolutional model at a time (a guess): `resnet14` has more, and
 # `cnn` has fewer. Several devices at a time make grouped convolutions, for which cuDNN is less optimized, but which
 # spare a small model many short launches.
@@ -119,6 +122,13 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
     size = _DISTILLING_BYTES if distills else _CHUNK_BYTES
     # A power of two often divides the number of devices; a remainder needs a separately compiled program.
     return 1 if convolutional else 2 ** max(1, round(math.log2(size / parameter_bytes)))
+
+
+def limit_training_chunk(platform: str, minibatch_bytes: int) -> int | None:
+    """Return the largest chunk whose private minibatches stay in the cache of a CPU; `None` for no limit."""
+    if platform != "cpu" or not minibatch_bytes:
+        return None
+    return 2 ** int(math.log2(max(1, _MINIBATCH_BYTES / minibatch_bytes)))
 
 
 def estimate_sequential_saving(steps: list[float], chunk: int, parameters: int, batch_size: int) -> float:
@@ -173,14 +183,11 @@ def chunk_size_that_fits(platform: str, count: int, bytes_each: float) -> int:
 _PURPOSES: ContextVar[tuple[str, ...]] = ContextVar("purposes", default=())
 
 
-@contextlib.contextmanager
+@contextmanager
 def tracing_for(purpose: Literal["evaluation", "differentiation"]) -> Iterator[None]:
     """Say what the code that is traced in this `with` block is for, so that it can choose a suitable strategy."""
-    token = _PURPOSES.set((*_PURPOSES.get(), purpose))
-    try:
+    with set_temporarily(_PURPOSES, (*_PURPOSES.get(), purpose)):
         yield
-    finally:
-        _PURPOSES.reset(token)
 
 
 def is_tracing_for(purpose: Literal["evaluation", "differentiation"]) -> bool:
@@ -195,14 +202,9 @@ _GRAPHED = "FUSION,CUBLAS,CUBLASLT,CUDNN,CUSTOM_CALL,COLLECTIVES,DYNAMIC_SLICE_F
 _LOOP_IN_GRAPH: ContextVar[bool] = ContextVar("cuda_graph", default=False)
 
 
-@contextlib.contextmanager
-def loop_in_cuda_graph(enabled: bool) -> Iterator[None]:
+def loop_in_cuda_graph(enabled: bool) -> AbstractContextManager[None]:
     """Set whether GPU simulations created in this `with` block capture their loop over rounds in one CUDA graph."""
-    token = _LOOP_IN_GRAPH.set(enabled)
-    try:
-        yield
-    finally:
-        _LOOP_IN_GRAPH.reset(token)
+    return set_temporarily(_LOOP_IN_GRAPH, enabled)
 
 
 def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> dict[str, Any]:
@@ -228,14 +230,9 @@ def loop_compiler_options(platform: str, operations: int, devices: int = 1) -> d
 _ONE_CORE: ContextVar[bool] = ContextVar("one_core", default=False)
 
 
-@contextlib.contextmanager
-def keep_kernels_on_one_core() -> Iterator[None]:
+def keep_kernels_on_one_core() -> AbstractContextManager[None]:
     """Make programs that are compiled inside this `with` block leave the other cores to other runs."""
-    token = _ONE_CORE.set(True)
-    try:
-        yield
-    finally:
-        _ONE_CORE.reset(token)
+    return set_temporarily(_ONE_CORE, True)
 
 
 def count_kernel_threads() -> int:

@@ -45,6 +45,7 @@ from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
+from ddjax.learning.population import find_training_chunk
 from ddjax.learning.tasks import OWN_TASK
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import by_name, view_range
@@ -253,7 +254,7 @@ def _describe_execution(experiment: Experiment) -> str:
     training = count_training_devices(experiment.resolved)
     models = []
     for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
-        chunk = 1 if experiment.population.sequential else group.chunk
+        chunk = find_training_chunk(experiment.population, group)
         strategy = execution_strategies.model_strategy(
             simulation, spec.model, min(group.size, training), chunk, 0, experiment.resolved.settings.convolution
         )

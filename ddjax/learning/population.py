@@ -103,11 +103,20 @@ class LocalStep(NamedTuple):
     update: Callable[[Device, PyTree], Device]
 
 
+class _SharedInputs(NamedTuple):
+    """Inputs of the local training that are the same for all devices."""
+
+    key: jax.Array
+    round: Any  # `None` if the round differs between devices
+    x: Any
+    y: Any
+    reference: jax.Array | None
+
+
 class _DeviceInputs(NamedTuple):
     """Inputs of one device's local training in one round; inputs that are not needed are `None`."""
 
     number: jax.Array  # index of the device in the population
-    minibatches: PyTree  # minibatches of all steps, drawn in advance
     indices: jax.Array  # rows of the private examples, of which the first `size` are in use
     size: jax.Array
     targets: jax.Array | None
@@ -119,6 +128,7 @@ class _DeviceInputs(NamedTuple):
     arrays: PyTree
     carried: PyTree
     options: dict[str, Any]
+    minibatches: PyTree = None  # of all steps, drawn in advance
     labels: jax.Array | None = None  # of all private examples, if `indices` does not lead to them
 
 
@@ -172,6 +182,7 @@ class Population:
     uniform_start: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     sequential: bool = dataclasses.field(default=False, kw_only=True)
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
+    _max_chunk: int | None = dataclasses.field(default=None, kw_only=True, repr=False)  # limits only the training
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
     _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
 
@@ -322,140 +333,44 @@ class Population:
         the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
         random keys from these numbers instead of from `ids`.
         """
-        # The loop has as many steps as the device with the most examples needs.
-        most_steps = self.steps_per_round(problem.private_indices.shape[1])
-        learner, network = group.learner, problem.network
+        network = problem.network
         if correct or active is not None:
             check_no_training_rates(network)
         if active is None and network.training is not None:
             active = network.training[ids]
-        is_sporadic = network.training_rates is not None and targets is not None
-        classes = self.outputs_count(problem) if learner.adjusts else 0
-
-        def draw_minibatches(key, carry, n, indices, size):
-            minibatch = make_minibatch_sampler(
-                jax.random.fold_in(key, n), indices, size, self.batch_size, self.local_epochs
-            )
-            return carry, jax.vmap(minibatch)(jnp.arange(most_steps))
-
-        def train_device(shared: tuple, device: Device, part: _DeviceInputs) -> tuple[Device, Phase]:
-            key, round, x, y, reference = shared
-            if part.round is not None:
-                round = part.round
-            frequencies: tuple = ()
-            if learner.adjusts:
-                labels = y[part.indices] if part.labels is None else part.labels
-                frequencies = (class_frequencies(labels, part.size, classes),)
-            public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
-            extra = {"term": partial(_compute_term, term.loss, part.arrays)} if term else {}
-            if learner.protected:
-                device_key = jax.random.fold_in(key, part.number)
-                sample = make_poisson_sampler(
-                    device_key, x, y, part.indices, part.size, self.batch_size, part.protection
-                )
-
-            def take_step(carry: _StepCarry, number: jax.Array) -> tuple[_StepCarry, tuple]:
-                device = carry.device
-                batch: Any
-                if learner.protected:
-                    step_key, batch = sample(number)
-                else:
-                    step_key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
-                    batch = x[rows], y[rows], weight, *frequencies
-                options = extra | part.options
-                if learner.step_sizes and part.targets is not None:
-                    # All steps of a round pull toward the same targets, so they share the limit.
-                    options["step_size"] = planned_steps * learner.step_sizes(round * most_steps + number)
-                gradient, info = learner.gradient(step_key, device.params, batch, *public, **options)
-
-                corrected = gradient
-                if correct:
-                    corrected = correct(step_key, gradient, device.params, part.correction)
-                    corrected = _check_result(correct, "a gradient", corrected, gradient)
-                # The "gradient" of a running statistic is its change, which a correction must not alter.
-                corrected = fill_missing(learner.trained(corrected), gradient)
-
-                def gradient_at(params: PyTree) -> PyTree:
-                    checkpoint_name(info.loss, FURTHER_GRADIENT)
-                    return learner.gradient(step_key, params, batch, *public, **options)[0]
-
-                def update(model: Device, gradient: PyTree) -> Device:
-                    # The model may be a second one, whose new optimizer does not yet know the number of the step.
-                    optimizer = set_schedule_count(model.optimizer, round * most_steps + number)
-                    return learner.update(model._replace(optimizer=optimizer), gradient)
-
-                carried = carry.carried
-                if step:
-                    checkpoint_name(info.loss, FIRST_GRADIENT)
-                    result = step(LocalStep(corrected, gradient_at, update), device, carried)
-                    device, carried = _check_result(step, "the pair (device, carried)", result, (device, carried))
-                else:
-                    device = learner.update(device, corrected)
-
-                gradient_sum = jax.tree.map(jnp.add, carry.gradient_sum, gradient) if correct else None
-                collected = None
-                if term and term.collect and info.activations:
-                    collected = term.collect(info.activations, jnp.ones(len(rows)) if weight is None else weight)
-                summands = info.loss, info.distillation_loss, collected
-                return _StepCarry(device, gradient_sum, info.soft_decisions, carried), summands
-
-            planned_steps = self.steps_per_round(part.size)
-            steps = divisor = planned_steps
-            if part.active is not None:
-                steps = jnp.where(part.active, planned_steps, 0)
-                divisor = jnp.maximum(planned_steps, 1)
-            # The schedule follows the round, so that devices that have taken fewer steps do not fall behind in it.
-            device = device._replace(optimizer=set_schedule_count(device.optimizer, round * most_steps))
-            zeros = jax.tree.map(jnp.zeros_like, device.params) if correct else None
-            decisions = None if part.targets is None else jnp.zeros_like(part.targets)
-            start = _StepCarry(device, zeros, decisions, part.carried)
-            if is_sporadic:  # a device that takes no step has soft decisions, too
-                trial, _ = take_step(start, jnp.int32(0))
-                start = start._replace(soft_decisions=trial.soft_decisions)
-
-            end, (loss, distillation_loss, collected) = take_steps(take_step, start, steps, most_steps)
-            mean_gradient = jax.tree.map(lambda leaf: leaf / divisor, end.gradient_sum)
-            phase = Phase(
-                loss, distillation_loss, jnp.int32(steps), end.soft_decisions, mean_gradient, collected, end.carried
-            )
-            return end.device, phase
-
-        indices = problem.private_indices[ids]
-        counts = problem.private_counts[ids]
-        x, y = problem.x, problem.y
-        # A selected device may be computed on another shard than the one that holds its examples.
-        moves = not isinstance(ids, slice) and getattr(x, "spread", False)
-        uses_few = 0 < most_steps * self.batch_size < indices.shape[1] and not learner.protected
+        trainer = _DeviceTrainer(
+            population=self,
+            learner=group.learner,
+            most_steps=self.steps_per_round(problem.private_indices.shape[1]),
+            classes=self.outputs_count(problem) if group.learner.adjusts else 0,
+            is_sporadic=network.training_rates is not None and targets is not None,
+            correct=correct,
+            term=term,
+            step=step,
+        )
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)
-        protection = jax.tree.map(lambda leaf: leaf[ids], problem.protection)
-        numbers = jnp.arange(self.size)[ids] if streams is None else streams
-        if moves:  # XLA would divide even these few numbers, and gather them again for each use
-            indices, counts, numbers = replicate_stacked((indices, counts, numbers))
-        if moves and not uses_few:
-            indices, x, y = gather_device_examples(indices, x, y)
-        minibatches = None
-        if not learner.protected:  # all devices draw at once, because a draw consists of many small operations
-            _, minibatches = group._replace(chunk=None).map(draw_minibatches, key, (), numbers, indices, counts)
         parts = _DeviceInputs(
-            number=numbers,
-            minibatches=minibatches,
-            indices=indices,
-            size=counts,
+            number=jnp.arange(self.size)[ids] if streams is None else streams,
+            indices=problem.private_indices[ids],
+            size=problem.private_counts[ids],
             targets=targets,
             correction=corrections,
             mask=mask,
             round=rounds,
-            protection=protection,
+            protection=jax.tree.map(lambda leaf: leaf[ids], problem.protection),
             active=active,
             arrays=arrays,
             carried=carried,
             options=options or {},
         )
-        if moves and uses_few:
-            parts, x, y = _gather_minibatches(parts, x, y)
-        if self.sequential:
-            group = group._replace(chunk=1)
-        return group.map(train_device, (key, common_round, x, y, reference), stacked, parts)
+        x, y = problem.x, problem.y
+        if isinstance(ids, slice) or not getattr(x, "spread", False):
+            parts = trainer.draw_minibatches(group, key, parts)
+        else:  # a selected device may be computed on another shard than the one that holds its examples
+            parts, x, y = trainer.draw_and_gather_examples(group, key, parts, x, y)
+        shared = _SharedInputs(key, common_round, x, y, reference)
+        group = group._replace(chunk=find_training_chunk(self, group))
+        return group.map(trainer.train, shared, stacked, parts)
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
         """Compute the soft decisions of every device on the same inputs, `[B, …] → [N, B, K]`."""
@@ -516,12 +431,153 @@ class Population:
         check_targets(problem, self.outputs_count(problem))
 
 
-def _gather_minibatches(parts: _DeviceInputs, x: Any, y: Any) -> tuple[_DeviceInputs, Any, Any]:
-    """Do the work of `gather_device_examples` for only those examples that the devices have drawn."""
-    keys, rows, weights = parts.minibatches
-    labels = y.rows[parts.indices]
-    places, x, y = gather_device_examples(rows.reshape(len(rows), -1), x, y)
-    return parts._replace(minibatches=(keys, places.reshape(rows.shape), weights), labels=labels), x, y
+def find_training_chunk(population: Population, group: Group) -> int | None:
+    """Return how many devices of a group train at a time; predictions use `Group.chunk`."""
+    if population.sequential:
+        return 1
+    return group.chunk and min(group.chunk, population._max_chunk or group.chunk)
+
+
+class _DeviceTrainer(NamedTuple):
+    """The local training of `Population.train_group`, which documents `correct`, `term` and `step`."""
+
+    population: Population
+    learner: Learner
+    most_steps: int  # length of the loop, which the device with the most examples needs
+    classes: int  # set only with logit adjustment
+    is_sporadic: bool  # whether devices send soft decisions even in rounds without a step
+    correct: Correct | None
+    term: LossTerm | None
+    step: Callable | None
+
+    def draw_minibatches(self, group: Group, key: jax.Array, parts: _DeviceInputs) -> _DeviceInputs:
+        """Draw for all devices and steps at once, because a draw consists of many small operations."""
+        if self.learner.protected:  # DP-SGD draws in each step
+            return parts
+        sizes = self.population.batch_size, self.population.local_epochs
+
+        def draw(key: jax.Array, carry: tuple, number: jax.Array, indices: jax.Array, size: jax.Array) -> tuple:
+            sample = make_minibatch_sampler(jax.random.fold_in(key, number), indices, size, *sizes)
+            return carry, jax.vmap(sample)(jnp.arange(self.most_steps))
+
+        _, minibatches = group._replace(chunk=None).map(draw, key, (), parts.number, parts.indices, parts.size)
+        return parts._replace(minibatches=minibatches)
+
+    def draw_and_gather_examples(
+        self, group: Group, key: jax.Array, parts: _DeviceInputs, x: Any, y: Any
+    ) -> tuple[_DeviceInputs, Any, Any]:
+        """Draw the minibatches, and send each shard its devices' examples, or only the drawn ones if they are fewer."""
+        # XLA would divide even these few numbers, and gather them again for each use.
+        indices, size, number = replicate_stacked((parts.indices, parts.size, parts.number))
+        parts = parts._replace(indices=indices, size=size, number=number)
+        uses_few = 0 < self.most_steps * self.population.batch_size < indices.shape[1]
+        if self.learner.protected or not uses_few:
+            indices, x, y = gather_device_examples(indices, x, y)
+            return self.draw_minibatches(group, key, parts._replace(indices=indices)), x, y
+        keys, rows, weights = self.draw_minibatches(group, key, parts).minibatches
+        labels = y.rows[indices]
+        places, x, y = gather_device_examples(rows.reshape(len(rows), -1), x, y)
+        return parts._replace(minibatches=(keys, places.reshape(rows.shape), weights), labels=labels), x, y
+
+    def train(self, shared: _SharedInputs, device: Device, part: _DeviceInputs) -> tuple[Device, Phase]:
+        """Take all steps of ONE device."""
+        round = shared.round if part.round is None else part.round
+        # The schedule follows the round, so that devices that have taken fewer steps do not fall behind in it.
+        first_step = round * self.most_steps
+        device = device._replace(optimizer=set_schedule_count(device.optimizer, first_step))
+        steps = divisor = self.population.steps_per_round(part.size)
+        if part.active is not None:
+            divisor = jnp.maximum(steps, 1)
+            steps = jnp.where(part.active, steps, 0)
+
+        take_step = partial(self._take_step, self._make_batch_loader(shared, part), shared.reference, part, first_step)
+        zeros = jax.tree.map(jnp.zeros_like, device.params) if self.correct else None
+        decisions = None if part.targets is None else jnp.zeros_like(part.targets)
+        start = _StepCarry(device, zeros, decisions, part.carried)
+        if self.is_sporadic:
+            trial, _ = take_step(start, jnp.int32(0))
+            start = start._replace(soft_decisions=trial.soft_decisions)
+
+        end, (loss, divergence, collected) = take_steps(take_step, start, steps, self.most_steps)
+        mean_gradient = jax.tree.map(lambda leaf: leaf / divisor, end.gradient_sum)
+        phase = Phase(loss, divergence, jnp.int32(steps), end.soft_decisions, mean_gradient, collected, end.carried)
+        return end.device, phase
+
+    def _make_batch_loader(self, shared: _SharedInputs, part: _DeviceInputs) -> Callable[[jax.Array], tuple]:
+        """Make the function that maps the number of a step to its key and its private minibatch."""
+        x, y = shared.x, shared.y
+        if self.learner.protected:
+            key = jax.random.fold_in(shared.key, part.number)
+            return make_poisson_sampler(key, x, y, part.indices, part.size, self.population.batch_size, part.protection)
+        frequencies: tuple = ()
+        if self.learner.adjusts:
+            labels = y[part.indices] if part.labels is None else part.labels
+            frequencies = (class_frequencies(labels, part.size, self.classes),)
+
+        def load(number: jax.Array) -> tuple:
+            key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
+            return key, (x[rows], y[rows], weight, *frequencies)
+
+        return load
+
+    def _take_step(
+        self,
+        load_batch: Callable[[jax.Array], tuple],
+        reference: jax.Array | None,
+        part: _DeviceInputs,
+        first_step: jax.Array,
+        carry: _StepCarry,
+        number: jax.Array,
+    ) -> tuple[_StepCarry, tuple]:
+        """Take the step with this `number` in the round; return the new carry, and the metrics to be summed."""
+        learner, term, device = self.learner, self.term, carry.device
+        key, batch = load_batch(number)
+        count = first_step + number
+        public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
+        options = self._collect_options(part, count)
+        gradient, info = learner.gradient(key, device.params, batch, *public, **options)
+        corrected = self._correct_gradient(key, gradient, device.params, part.correction)
+
+        def gradient_at(params: PyTree) -> PyTree:
+            checkpoint_name(info.loss, FURTHER_GRADIENT)
+            return learner.gradient(key, params, batch, *public, **options)[0]
+
+        def update(model: Device, gradient: PyTree) -> Device:
+            # The model may be a second one, whose new optimizer does not yet know the number of the step.
+            return learner.update(model._replace(optimizer=set_schedule_count(model.optimizer, count)), gradient)
+
+        carried = carry.carried
+        if self.step:
+            checkpoint_name(info.loss, FIRST_GRADIENT)
+            result = self.step(LocalStep(corrected, gradient_at, update), device, carried)
+            device, carried = _check_result(self.step, "the pair (device, carried)", result, (device, carried))
+        else:
+            device = learner.update(device, corrected)
+
+        gradient_sum = jax.tree.map(jnp.add, carry.gradient_sum, gradient) if self.correct else None
+        collected = None
+        if term and term.collect and info.activations:
+            x, _, weight = batch[:3]
+            collected = term.collect(info.activations, jnp.ones(len(x)) if weight is None else weight)
+        summands = info.loss, info.distillation_loss, collected
+        return _StepCarry(device, gradient_sum, info.soft_decisions, carried), summands
+
+    def _collect_options(self, part: _DeviceInputs, count: jax.Array) -> dict[str, Any]:
+        """Return the keywords of `Learner.gradient`, after `count` steps of the schedule."""
+        options: dict[str, Any] = {"term": partial(_compute_term, self.term.loss, part.arrays)} if self.term else {}
+        options |= part.options
+        if self.learner.step_sizes and part.targets is not None:
+            # All steps of a round pull toward the same targets, so they share the limit.
+            options["step_size"] = self.population.steps_per_round(part.size) * self.learner.step_sizes(count)
+        return options
+
+    def _correct_gradient(self, key: jax.Array, gradient: PyTree, params: PyTree, correction: PyTree) -> PyTree:
+        corrected = gradient
+        if self.correct:
+            corrected = self.correct(key, gradient, params, correction)
+            corrected = _check_result(self.correct, "a gradient", corrected, gradient)
+        # The "gradient" of a running statistic is its change, which a correction must not alter.
+        return fill_missing(self.learner.trained(corrected), gradient)
 
 
 def _compute_term(loss: Callable, arrays: PyTree, seen: Activations) -> jax.Array:

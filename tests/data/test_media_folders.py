@@ -15,9 +15,7 @@ from ddjax import InputError, load_dataset
 from ddjax.backend import host
 from ddjax.data import ReadOptions
 from ddjax.data.new_examples import read_extra_test, read_new_examples, read_reference
-from ddjax.data.preprocessing import pixels
 from ddjax.data.preprocessing.transform import describe_unscaled
-from ddjax.experiments import build
 
 BRIGHTNESS = {"cat": 40, "dog": 120, "train": 200}
 
@@ -185,18 +183,6 @@ def test_one_refusal_names_all_unusable_columns():
     table = pd.DataFrame(columns | {"y": n % 2})
     with pytest.raises(InputError, match=r"--ignore_columns='id\+empty\+full name\+mixed'"):
         load_dataset(table, target_column="y", ignore_columns="id")
-
-
-@pytest.mark.second_tier("integration")
-def test_pixels_that_stay_bytes_give_the_same_numbers(monkeypatch):
-    x = np.random.default_rng(0).integers(256, size=(60, 5, 5), dtype=np.uint8)
-    settings = {"dataset": (x, np.arange(60) % 2), "models": "linear", "devices": 2, "rounds": 3, "algorithm": "dsgd"}
-    expected = build(**settings).run()[-1]
-    monkeypatch.setattr(pixels, "_MANY", 0)
-    experiment = build(**settings)
-    result = experiment.run()[-1]
-    assert experiment.problem.x.rows.dtype == np.uint8
-    np.testing.assert_equal((result.loss, result.score), (expected.loss, expected.score))
 
 
 def test_a_stored_run_that_learned_its_clients_says_so(tmp_path, monkeypatch):

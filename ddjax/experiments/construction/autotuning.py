@@ -32,6 +32,7 @@ from ddjax.experiments.formatting.units import format_duration, format_number
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import select_fields
 from ddjax.learning import Population
+from ddjax.learning.population import find_training_chunk
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.networks import Cycle, Dense, Faulty, Links
@@ -279,8 +280,9 @@ def _try_strategies(search: _Search) -> None:
     elif convolutional and resolve_convolution() == "kernels":  # `native` would take 10 to 60 times as long
         search.challenge(convolution="products")
 
-    groups = search.best.population.groups
-    search.climb("device_chunk", min(devices, *(group.chunk or devices for group in groups)), 1, devices)
+    population = search.best.population
+    chunks = [find_training_chunk(population, group) or devices for group in population.groups]
+    search.climb("device_chunk", min(devices, *chunks), 1, devices)
     if not convolutional:  # without a loop over chunks, a round can be faster than with any smaller chunk
         search.challenge(device_chunk=devices)
 
@@ -288,7 +290,7 @@ def _try_strategies(search: _Search) -> None:
     if "reference_batch_size" in used:
         references = len(simulation.problem.reference)
         batch = max(batch, min(settings.reference_batch_size or references, references))
-    micro_batch = min(batch, *(group.learner.micro_batch or batch for group in groups))
+    micro_batch = min(batch, *(group.learner.micro_batch or batch for group in population.groups))
     search.climb("micro_batch", micro_batch, 4 if convolutional else 32, batch)
 
     for product in _mixing_products(simulation):

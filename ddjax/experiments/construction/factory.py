@@ -17,6 +17,8 @@ from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
+from ddjax.backend.sharding import mesh_platform
+from ddjax.backend.strategies import limit_training_chunk
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.deprecated.calls import read_own_signature
 from ddjax.errors import InputError
@@ -317,8 +319,18 @@ def build_population(
     receiver = _build_server_receiver(resolved, senders)
     members = tuple(build_group(group) for group in groups)
     sequential = custom.sequential and not settings.device_chunk
+    max_chunk = None
+    if not (settings.device_chunk or distills):  # a larger chunk shares more of its work on the reference minibatch
+        example_bytes = math.prod(problem.x.shape[1:]) * problem.x.dtype.itemsize
+        max_chunk = limit_training_chunk(mesh_platform(), pooled * settings.batch_size * example_bytes)
     population = Population(
-        members, *phase, receiver, server_options=server, uniform_start=custom.uniform_start, sequential=sequential
+        members,
+        *phase,
+        receiver,
+        server_options=server,
+        uniform_start=custom.uniform_start,
+        sequential=sequential,
+        _max_chunk=max_chunk,
     )
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population

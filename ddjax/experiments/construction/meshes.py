@@ -12,6 +12,7 @@ from ddjax.experiments.construction.timing import count_device_flops
 from ddjax.experiments.options.resolution import ResolvedSettings, count_senders
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
+from ddjax.learning.population import find_training_chunk
 from ddjax.types import Problem
 
 # Operations per round that repay a core's exchanges with the others: about one step of 40 linear models on MNIST.
@@ -57,7 +58,7 @@ def is_faster_in_sequence(
     saving = 0.0
     for group, parameters in zip(population.groups, population.parameter_counts(), strict=True):
         group_steps, steps = np.split(steps, [group.size])
-        chunk = min(group.chunk or group.size, count_training_devices(resolved))
+        chunk = min(find_training_chunk(population, group) or group.size, count_training_devices(resolved))
         saving += estimate_sequential_saving(group_steps.tolist(), chunk, parameters, settings.batch_size)
     return saving > 0
 

@@ -1,4 +1,4 @@
-"""On a CPU, devices with very different numbers of steps train one at a time."""
+"""On a CPU, fewer devices train at a time if their minibatches are large or their numbers of steps differ much."""
 
 import numpy as np
 import pytest
@@ -29,3 +29,12 @@ def test_unequal_devices_train_in_sequence_and_learn_the_same():
 @pytest.mark.parametrize(("sizes", "settings"), [([100] * 4, {}), (UNEQUAL, {"local_epochs": 0})])
 def test_devices_with_equally_many_steps_stay_vectorized(sizes, settings):
     assert not build_fedavg(sizes, **settings).population.sequential
+
+
+def test_large_minibatches_shrink_the_default_chunk_only_for_training():
+    settings = {"local_epochs": 0, "batch_size": 128}  # 51 kB
+    default = build_fedavg([100] * 32, **settings)
+    given = build_fedavg([100] * 32, **settings, device_chunk=4)
+    assert "trains 2 devices at a time" in "".join(describe_experiment(default))
+    assert "trains 4 devices at a time" in "".join(describe_experiment(given))
+    assert default.population.groups[0].chunk == 64
