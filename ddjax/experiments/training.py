@@ -22,7 +22,7 @@ from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.experiment import build_experiment, trace_users_code
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.distillation_weight import describe_default_weight
@@ -233,7 +233,7 @@ def _train(
     if first_round > settings.rounds:
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
     lines = [*describe_experiment(experiment, request.present), f"  memory     {memory}"]
-    lines += [f"  note       {note}" for note in (*notes, suggest_variant(experiment)) if note]
+    lines += [f"  note       {note}" for note in notes if note]
     if len((selection := select_models(experiment)).devices) < selection.trained:
         lines.append(f"  models     the run keeps {selection}")
     if settings.resume:
