@@ -269,7 +269,7 @@ def describe_partition(spec: str, alpha: float) -> str:
 
 _SUMMARIES: dict[Callable[..., Parts], str] = {
     iid: "devices get examples uniformly at random",
-    dirichlet: 'label skew; for the "Dirichlet" split of PFLlib, NIID-Bench and Flower, use class_shares',
+    dirichlet: "label skew, with a Dirichlet distribution over the classes for each device",
     class_shares: 'label and quantity skew, the "Dirichlet" split of PFLlib, NIID-Bench and Flower',
     shards: "each device gets two shards of the examples, which are sorted by class",
     pathological: "classes per device: {}",

@@ -1,14 +1,12 @@
 """What ddjax recommends for its variants of distillation."""
 
-import dataclasses
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 from testlib.commands import cells
 
-from ddjax.experiments import Settings, build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
+import ddjax
+from ddjax.experiments import build
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 
 
 def recommended(name, *flags):
@@ -53,9 +51,9 @@ def test_a_weak_setting_has_a_warning_that_its_remedy_removes(weak, remedy, word
     assert not [*describe_weaknesses(second)]
 
 
-def test_distillation_names_the_recommended_variant_only_where_it_has_won():
-    run = build(Settings(devices=4, models="linear:2+mlp_4:2"))
-    assert "--algorithm=student_distillation" in suggest_variant(run)
-    for change in ({"models": "resnet8"}, {"models": "linear:2+lenet:2"}, {"liars": "flip:0.25"}, {"churn": "3:1"}):
-        resolved = run.resolved._replace(settings=dataclasses.replace(run.settings, **change))
-        assert not suggest_variant(SimpleNamespace(resolved=resolved, facts=run.facts, problem=run.problem))
+def test_a_default_run_recommends_no_other_partition_or_algorithm(capsys):
+    ddjax.train(rounds=0)
+    overview = capsys.readouterr().out
+    assert "  partition  dirichlet, alpha 0.5: label skew" in overview
+    for advice in ("  note ", "class_shares", "student_distillation", "recommended"):
+        assert advice not in overview

@@ -67,7 +67,6 @@ def test_the_figure_shows_shares_and_sorts_many_devices():
 
 def test_the_description_has_the_parameters_and_the_name_in_other_libraries():
     assert describe_partition("dirichlet", 0.1).startswith("dirichlet, alpha 0.1: ")
-    assert "Flower, use class_shares" in describe_partition("dirichlet", 0.1)
     assert describe_partition("pathological", 0.1).endswith("classes per device: 2")
     assert describe_partition("pathological:3", 0.1).endswith("classes per device: 3")
     assert "alpha" not in describe_partition("natural:{a}", 0.1)
