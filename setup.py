@@ -1,11 +1,25 @@
-"""README for a package index, where the links and the picture of the repository lead nowhere."""
+"""README for a package index, where the links and the images of the repository lead nowhere."""
 
 import re
 from pathlib import Path
 
 from setuptools import setup
 
-readme = re.sub(r"^!\[.*\n\n", "", Path("README.md").read_text(encoding="utf-8"), flags=re.MULTILINE)
+
+def drop_figures(readme: str) -> str:
+    """Remove each paragraph or table that has an image, and the italic caption that follows it."""
+    paragraphs = []
+    follows_figure = False
+    for paragraph in readme.split("\n\n"):
+        is_figure = bool(re.search(r"!\[[^]]*\]\(", paragraph))
+        is_caption = follows_figure and re.match(r"\*[^* ]", paragraph)
+        if not (is_figure or is_caption):
+            paragraphs.append(paragraph)
+        follows_figure = is_figure
+    return "\n\n".join(paragraphs)
+
+
+readme = drop_figures(Path("README.md").read_text(encoding="utf-8"))
 setup(
     long_description=re.sub(r"\[([^]]+)\]\((?!http)[^)]+\)", r"\1", readme),
     long_description_content_type="text/markdown",
