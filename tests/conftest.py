@@ -4,6 +4,7 @@ import contextlib
 import gc
 import math
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -87,6 +88,22 @@ def pytest_sessionfinish():
 def _own_record(monkeypatch):
     """A pytest that a test starts must neither leave out the passed tests nor overwrite their list."""
     monkeypatch.delenv("DDJAX_PASSED_TESTS", raising=False)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _receive_signals():
+    """Let tests and their processes receive signals that pytest ignores, as it ignores SIGINT in a background job.
+
+    ddjax leaves an ignored signal ignored, and a child process inherits that, but no handler. SIGHUP is left alone, so
+    that the processes of tests survive under nohup; a test that sends SIGHUP sets its handler.
+    """
+    numbers = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2")]
+    with contextlib.ExitStack() as stack:
+        for number in numbers:
+            if signal.getsignal(number) is signal.SIG_IGN:
+                signal.signal(number, lambda number, frame: None)
+                stack.callback(signal.signal, number, signal.SIG_IGN)
+        yield
 
 
 @pytest.fixture

@@ -122,12 +122,8 @@ def test_reports_and_figures_leave_out_interrupted_runs():
             signal.raise_signal(signal.SIGINT)
 
     finished = [ddjax.train(**SMALL, seed=seed) for seed in (0, 1)]
-    former = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        with pytest.warns(UserWarning, match="interrupted"):
-            cut = ddjax.train(**SMALL, seed=2, callbacks=[interrupt])
-    finally:
-        signal.signal(signal.SIGINT, former)
+    with pytest.warns(UserWarning, match="interrupted"):
+        cut = ddjax.train(**SMALL, seed=2, callbacks=[interrupt])
     assert cut.summary["interrupted"]
     mean = np.mean([run.summary["accuracy_mean"] for run in finished])
     with pytest.warns(UserWarning, match="leave out 1 interrupted run"):

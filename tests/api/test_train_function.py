@@ -137,13 +137,10 @@ def test_an_interrupt_returns_what_was_done_and_resumes():
             if run.progress.round == 1:
                 signal.raise_signal(signal.SIGINT)
 
-    former = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        with pytest.warns(UserWarning, match="interrupted after round 1; resume=True"):
-            run = ddjax.train(**SMALL, callbacks=[Interrupting()], output_dir="run")
-        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    finally:
-        signal.signal(signal.SIGINT, former)
+    handler = signal.getsignal(signal.SIGINT)
+    with pytest.warns(UserWarning, match="interrupted after round 1; resume=True"):
+        run = ddjax.train(**SMALL, callbacks=[Interrupting()], output_dir="run")
+    assert signal.getsignal(signal.SIGINT) is handler
     pd.testing.assert_frame_equal(numbers(run), numbers(ddjax.train(**SMALL | {"rounds": 1})))
     assert len(run.models) == 4
     resumed = ddjax.train(output_dir="run", resume=True, verbose=False)

@@ -91,7 +91,6 @@ import os, shutil, signal, sys, time, numpy as np, pandas as pd, ddjax
 from ddjax.sweeps import allocation, estimates, worker
 
 worker.jax.config.update("jax_disable_most_optimizations", True)
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
 allocation._COMPILING = estimates._ROUND = 0.0
 settings = dict(algorithm="dsgd", models="linear", dataset="synthetic_classification", devices=[2, 32], rounds=6)
 settings |= dict(eval_every=2, host_devices=8, precision="float64") | eval(sys.argv[1])

@@ -2,7 +2,7 @@
 
 The process stops itself at the moments that $STOP_AT names: `build`, when it has claimed its folder, or the round of an
 evaluation, between its rows and its checkpoint. A test then sends signals and lets the process continue. The process
-accepts these signals even if the tests run in the background; with $UNDER_NOHUP, it ignores SIGHUP.
+ignores SIGHUP only with $UNDER_NOHUP, even if the tests run under nohup.
 """
 
 import gc
@@ -34,7 +34,6 @@ def stopping_add(folder, row, devices):
     stop(str(row["round"]))
 
 
-signal.signal(signal.SIGINT, signal.default_int_handler)
 if hasattr(signal, "SIGHUP"):
     signal.signal(signal.SIGHUP, signal.SIG_IGN if "UNDER_NOHUP" in os.environ else signal.SIG_DFL)
 training._draw = lambda folder, warn: None if (folder.path / "summary.json").exists() else draw(folder, warn)
