@@ -92,6 +92,7 @@ def test_help_does_not_load_the_package(words):
         (["--devices=4"], "name the command before its flags, as in ddjax train --devices=4"),
         (["plots", "x.png"], "usage: "),
         (["train", "--devices=x"], "must be a whole number"),
+        (["sweep", "--seeds=0,1"], "--seeds=0,1: must be the number of seeds; to list seeds, use --seed=0,1"),
         (["train", "--help=privat"], "unknown section 'privat'; did you mean 'privacy'?"),
     ],
 )
