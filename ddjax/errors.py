@@ -1,14 +1,20 @@
-"""Errors that a user can cause."""
+"""Errors that a user can cause, and warnings to the user."""
 
 import difflib
 import math
 import os
+import sys
+import traceback
+import warnings
 from collections.abc import Iterable, Sequence
+from types import FrameType
 from typing import Any
 
 _CAUSES = (
     "a label or a token id beyond the model's range, NaN in the data or the weights, or a division by 0 in the loss"
 )
+# Packages that call ddjax on behalf of others: under a transformation such as `jax.grad`, or to start a thread.
+_INTERMEDIARIES = {"jax", "ipykernel", *sys.stdlib_module_names}
 
 
 class InputError(ValueError):
@@ -77,6 +83,31 @@ class DivergedError(FloatingPointError):
         names = [name.replace("_", " ") for name in settings]
         listing = f"{', '.join(names[:-1])} or {names[-1]}" if len(names) > 1 else "".join(names)
         self.args = (f"{self._reason}; try a smaller {listing}" if names else self._reason,)
+
+
+def warn_user(text: str, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning that points at the line from which the user has called ddjax.
+
+    The stack of a worker thread has no such line, so the line comes from the thread that waits for the worker.
+    """
+    current = sys._getframe()
+    callers = map(_find_caller, (current, *sys._current_frames().values()))
+    frame = next(filter(None, callers), current)
+    module = frame.f_globals.get("__name__", "")
+    registry = frame.f_globals.setdefault("__warningregistry__", {})  # Python's record of the warnings it has shown
+    warnings.warn_explicit(text, category, frame.f_code.co_filename, frame.f_lineno, module, registry)
+
+
+def _find_caller(innermost: FrameType) -> FrameType | None:
+    """Return the user's frame from which a stack first enters ddjax, if there is one."""
+    caller = None
+    for frame, _ in reversed([*traceback.walk_stack(innermost)]):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package == "ddjax":
+            return caller
+        if package not in _INTERMEDIARIES:
+            caller = frame
+    return None
 
 
 def missing_file_error(path: str) -> InputError:

@@ -2,7 +2,6 @@
 
 import dataclasses
 import inspect
-import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
@@ -12,7 +11,7 @@ import jax.numpy as jnp
 from ddjax.backend.eager import is_eager
 from ddjax.backend.mistakes import is_users_file, locate_function
 from ddjax.backend.precision import with_full_precision
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.phrases import format_count
 from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
 from ddjax.types import Problem, PyTree
@@ -222,10 +221,9 @@ class Hooks(NamedTuple):
         result = hook(*arguments, **options)
         changed = [variable for variable, value in _record_variables(hook).items() if before.get(variable) != value]
         if changed and name != "init":
-            warnings.warn(
+            warn_user(
                 f"{locate_function(hook)}: the hook {name} changes the Python variable `{changed[0]}`, but JAX calls "
-                "it only while it compiles; use the parameter `round`, or the state that the hook init creates",
-                stacklevel=1,
+                "it only while it compiles; use the parameter `round`, or the state that the hook init creates"
             )
         return result
 
@@ -334,7 +332,7 @@ class Hooks(NamedTuple):
         value, server = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
         place = locate_function(cast(Callable, self.variant.aggregate))
         if getattr(value, "shape", None) == uploads.weights.shape:
-            warnings.warn(f"{place}: return Weights(weights) from the hook aggregate", DeprecationWarning, stacklevel=1)
+            warn_user(f"{place}: return Weights(weights) from the hook aggregate", DeprecationWarning)
             return Weights(value, server)
         if not isinstance(value, dict):
             remedy = f"; {_UNFLATTEN}" if hasattr(value, "shape") else ""
@@ -348,7 +346,7 @@ class Hooks(NamedTuple):
         if not certain and ("server" not in uploads._read or server is uploads._values["server"]):
             raise self.refuse("aggregate", f"returned what seems to be an update, not parameters; return {advice}")
         text = f"{place}: the result of the hook aggregate replaces the model; return {advice}"
-        warnings.warn(text, DeprecationWarning if certain else UserWarning, stacklevel=1)
+        warn_user(text, DeprecationWarning if certain else UserWarning)
         return Parameters(value, server)
 
 

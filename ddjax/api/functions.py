@@ -7,7 +7,6 @@ import sys
 import tempfile
 import textwrap
 import time
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never, Unpack
@@ -21,7 +20,7 @@ from ddjax.cli import signals
 from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.migration.loaders import restore_loaders
 from ddjax.experiments.options.fields import Field, Sweep, builtin_fields, stored_name
 from ddjax.experiments.options.parameters import list_shipped_fields
@@ -48,7 +47,7 @@ def _say(text: str) -> None:
 
 
 def _warn(text: str) -> None:
-    warnings.warn(in_keywords(text), stacklevel=2)
+    warn_user(in_keywords(text))
 
 
 def _refuse_positional(function: str, arguments: Sequence[Any]) -> None:
@@ -138,7 +137,7 @@ def train(
     run.summary["seconds"] = outcome.seconds
     if outcome.status == "interrupted":
         hint = "; resume=True continues it" if outcome.folder else ""
-        warnings.warn(f"the run was interrupted after round {run.summary['rounds']:,}{hint}", stacklevel=2)
+        warn_user(f"the run was interrupted after round {run.summary['rounds']:,}{hint}")
     return run
 
 
@@ -258,7 +257,7 @@ def sweep(
                 has_begun = (folder / "results.parquet").exists() or any(folder.glob("cells/*"))
                 if not (is_ctrl_c and has_begun):
                     raise
-                warnings.warn("the sweep was interrupted; the table has only the finished runs", stacklevel=2)
+                warn_user("the sweep was interrupted; the table has only the finished runs")
                 results, record = read_interrupted_sweep(folder)
             else:
                 if not (folder / "results.parquet").exists():  # other shards have trials left

@@ -1,6 +1,5 @@
 """The function `ddjax.make_run_function`."""
 
-import warnings
 from collections.abc import Callable
 from typing import Any, Unpack
 
@@ -13,7 +12,7 @@ from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.backend import sharding, unstable
 from ddjax.backend.derivatives import find_jumps
 from ddjax.backend.strategies import tracing_for
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
@@ -97,10 +96,9 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         with tracing_for("differentiation"):
             jumps = find_jumps(step, simulation.shapes.state, dict.fromkeys(primals[0], 1.0))
         if jumps:
-            warnings.warn(
+            warn_user(
                 f"this run is not differentiable, because its rounds use {' and '.join(jumps)}; the gradient ignores "
-                "these jumps and can be far off, so use finite differences",
-                stacklevel=1,
+                "these jumps and can be far off, so use finite differences"
             )
         return primals[0], tangents[0]
 

@@ -1,12 +1,13 @@
 """Fallback to plain JAX if an optimization fails that reaches below JAX's stable interface."""
 
 import functools
-import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import jax
+
+from ddjax.errors import warn_user
 
 _reported: set[str] = set()
 
@@ -16,10 +17,9 @@ def report_fallback(optimization: str, error: Exception) -> None:
     if optimization not in _reported:
         _reported.add(optimization)
         reason = f"{type(error).__name__}: {error}".splitlines()[0][:200]
-        warnings.warn(
+        warn_user(
             f"{optimization} failed with JAX {jax.__version__} ({reason}); ddjax continues in plain JAX, which may be "
-            "slower",
-            stacklevel=1,
+            "slower"
         )
 
 

@@ -9,7 +9,6 @@ import re
 import shutil
 import threading
 import uuid
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import Any
 
 from ddjax.backend.host import cache_folder
 from ddjax.backend.retries import FULL_DISK, RemoteError, TransferQueue, TransientError
-from ddjax.errors import InputError, missing_file_error
+from ddjax.errors import InputError, missing_file_error, warn_user
 
 _SECONDS, _BYTES_PER_SECOND = 60.0, 2e5  # a request may take these seconds, and the time of its bytes at this rate
 _LISTING_BYTES = 2**26  # assumed for the time limit of a listing
@@ -356,7 +355,7 @@ def find_local_copy(location: Any, refresh: bool = True) -> Any:
             raise missing_file_error(url) from None
         raise TransientError(f"{url!r} cannot be read: {error}") from None
     if failures:
-        warnings.warn(f"{url!r} cannot be read ({failures[0]}), so its cached copy is used", stacklevel=2)
+        warn_user(f"{url!r} cannot be read ({failures[0]}), so its cached copy is used")
     return _find_copy(folder)
 
 

@@ -5,7 +5,6 @@ import functools
 import itertools
 import math
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ import numpy as np
 
 from ddjax.backend.sharding import to_host
 from ddjax.backend.waits import waiting_for
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment, load_reference_labels
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.options.measurements import enabled_measurements
@@ -233,7 +232,7 @@ class Run:
             if run.name and (not is_number or name in setting_fields(run.experiment.settings)):
                 raise InputError(f"a callback's column {name!r} needs one number, and a name that no setting has")
             if not is_number:
-                warnings.warn(f"a callback's column {name!r} is not stored, because it is not a number", stacklevel=2)
+                warn_user(f"a callback's column {name!r} is not stored, because it is not a number")
                 continue
             # A run that was interrupted between two evaluations resumes with a later state than that of its last row.
             stored = self._stored_row.get(name, "")

@@ -4,14 +4,13 @@ import base64
 import functools
 import html
 import re
-import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
-from ddjax.errors import InputError, unknown_name_error
+from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.figure_style import Figure
 from ddjax.experiments.figures.line_figure import draw_figure, draw_into, draw_panel, figure_bytes, parse_width
@@ -274,7 +273,7 @@ class Report:
         if spread := options.pop("spread", ""):
             report = Report(self._sweep, *self._request._replace(spread=spread))
             return report.save(folder, width, **options)
-        with open_mirror(folder, warnings.warn) as mirror:
+        with open_mirror(folder, warn_user) as mirror:
             mirror.attach(output := Path(mirror.local).expanduser(), r".*\.(html|tex|png|pdf)", "[^/]*")
             page = self._write_files(output, width, options, mirror)
         return mirror.locate(page) if mirror.url else page

@@ -3,14 +3,13 @@
 import dataclasses
 import itertools
 import math
-import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.memo import Memo, share_results
-from ddjax.errors import InputError, unknown_name_error
+from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
 from ddjax.experiments.options.device_counts import describe_formula, find_common_size, list_formulas
@@ -174,7 +173,7 @@ def plan_runs(
     sweep: SweepSettings,
     inherited: Collection[str] = (),
     *,
-    warn: Callable[[str], None] = warnings.warn,
+    warn: Callable[[str], None] = warn_user,
     stored: Callable[[list[SweepRun]], Iterable[Mapping[str, Any]]] = lambda runs: (),
     grids: Sequence[Grid] = (),
 ) -> list[SweepRun]:

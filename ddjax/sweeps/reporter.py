@@ -1,11 +1,11 @@
 """Interfaces through which a sweep reports its notes and its progress."""
 
 import contextlib
-import warnings
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ddjax.errors import warn_user
 from ddjax.phrases import format_count
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.plan import SweepRun
@@ -38,7 +38,7 @@ class SweepDisplay:
 
 
 class Reporter:
-    """Receiver of a sweep's notes and progress; this base class only passes warnings to `warnings.warn`.
+    """Receiver of a sweep's notes and progress; this base class only issues Python warnings.
 
     Attributes:
       command: how the sweep was started, for `sweep.json`.
@@ -55,7 +55,7 @@ class Reporter:
 
     def warn(self, text: str) -> None:
         """Report something that went wrong, although the sweep continues."""
-        warnings.warn(text, stacklevel=2)
+        warn_user(text)
 
     def defer_interrupts(self) -> contextlib.AbstractContextManager[Callable[[], bool]]:
         """Yield a function that says whether a signal has arrived; the signal's exception follows the `with` block."""

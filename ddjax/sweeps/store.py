@@ -16,7 +16,6 @@ import re
 import shutil
 import time
 import uuid
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -28,7 +27,7 @@ from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
 from ddjax.data import digest_path
 from ddjax.data.patterns import is_pattern, match_files
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.migration.defaults import choose_oldest, read_conventions, record_conventions
@@ -89,7 +88,7 @@ class Store:
         path: Path,
         cells: Sequence[SweepRun],
         mirror: Mirror | None = None,
-        warn: Callable[[str], None] = warnings.warn,
+        warn: Callable[[str], None] = warn_user,
         is_sharded: bool = False,
         plan: StoredPlan | None = None,
     ):

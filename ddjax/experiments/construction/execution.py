@@ -22,7 +22,7 @@ from ddjax.backend.compilation_cache import remove_truncated_entries
 from ddjax.backend.host import available_cores, cache_folder, read_xla_flags
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.muting import share_between_threads
-from ddjax.errors import InputError, unknown_name_error
+from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.options.settings import Settings
 from ddjax.phrases import format_count
 
@@ -45,7 +45,7 @@ class JoinError(InputError):
 
 def configure_jax(
     settings: Settings,
-    warn: Callable[[str], None] = warnings.warn,
+    warn: Callable[[str], None] = warn_user,
     *,
     own_process: bool = True,
     shares_run: bool = True,

@@ -10,7 +10,6 @@ import dataclasses
 import functools
 import inspect
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -30,6 +29,7 @@ from ddjax.backend.fingerprints import (
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.strategies import tracing_for
 from ddjax.data import DATASETS
+from ddjax.errors import warn_user
 from ddjax.experiments.construction import execution, factory
 from ddjax.experiments.construction.customization import Architecture
 from ddjax.experiments.construction.inputs import DeviceGroup
@@ -174,10 +174,9 @@ class CodeTracer:
         flags = {name: digest for digests, _ in read_flags.values() for name, digest in digests.items()}
         unclear = [label for label, (_, is_complete) in read_flags.items() if not is_complete]
         for label in unclear:
-            warnings.warn(
+            warn_user(
                 f"ddjax may miss a change of an absl flag that the {label} reads, because its code does not name each "
-                "flag as in FLAGS.name; after such a change, use a new folder",
-                stacklevel=1,
+                "flag as in FLAGS.name; after such a change, use a new folder"
             )
         if not (uses or flags or unclear):
             return {}
@@ -205,7 +204,7 @@ class CodeTracer:
                     parts = [part for use in uses if use.label == label for part in _TRACERS[use.registry](self, use)]
             except Exception as error:  # of any type, from the user's code
                 reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
-                warnings.warn(f"ddjax can compare the {label} only by its source; tracing gave {reason}", stacklevel=1)
+                warn_user(f"ddjax can compare the {label} only by its source; tracing gave {reason}")
                 continue
             if parts:
                 objects[label] = join_fingerprints(parts)

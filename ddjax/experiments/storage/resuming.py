@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import re
 import shlex
-import warnings
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.fingerprints import Fingerprint
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
-from ddjax.errors import InputError, changed_parameters_message
+from ddjax.errors import InputError, changed_parameters_message, warn_user
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.execution import backend_metadata
 from ddjax.experiments.construction.experiment import Experiment, current_input_digest
@@ -219,7 +218,7 @@ def check_resumed_code(settings: Settings, config: Mapping[str, Any], traces: Re
     records = [(code, read_record(code, config)) for code in (*edited, *list_code(settings.values()))]
     try:
         for warning in check_code(records, comparison, "since the run began", tolerates_opaque=True):
-            warnings.warn(warning, stacklevel=1)
+            warn_user(warning)
     except InputError as error:
         raise InputError(f"cannot resume: {error}") from None
 

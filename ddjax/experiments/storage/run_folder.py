@@ -8,7 +8,6 @@ import io
 import json
 import math
 import shutil
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,7 @@ import jax
 from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
 from ddjax.data.patterns import is_pattern, split_pattern
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.migration.corrections import describe_resumed_run
@@ -66,7 +65,7 @@ class RunFolder:
         self,
         settings: Settings,
         mirror: Mirror | None = None,
-        warn: Callable[[str], None] = warnings.warn,
+        warn: Callable[[str], None] = warn_user,
         defers_code: bool = False,
     ):
         if settings.resume and not settings.output_dir:

@@ -5,7 +5,6 @@ import functools
 import json
 import operator
 import shlex
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,7 +18,7 @@ from flax import nnx
 from ddjax.commands import command_invocation
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling
-from ddjax.errors import InputError, changed_parameters_message, unknown_name_error
+from ddjax.errors import InputError, changed_parameters_message, unknown_name_error, warn_user
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.pretrained import use_recorded
@@ -348,10 +347,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             parts = identify_model(MODELS[model]).parts.items() - recorded.parts.items()
             changes = frozenset(part for part in parts if part[0] != "object")  # the run has its own weights
         if changes:
-            warnings.warn(
+            warn_user(
                 f"the code of {model}, or a variable that it reads, has changed since the run; restore it to get the "
-                "predictions of the trained models",
-                stacklevel=1,
+                "predictions of the trained models"
             )
         key = model, view, changes
         if key not in self._learners:

@@ -7,7 +7,6 @@ import functools
 import html
 import io
 import json
-import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, cast
@@ -17,7 +16,7 @@ import numpy as np
 from ddjax.backend.remote import as_url
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.new_examples import NewExamples, read_new_examples
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
@@ -82,7 +81,7 @@ class TrainedRun:
         self,
         folder: Any,
         include: Sequence[str] = (),
-        say: Callable[[str], None] = warnings.warn,
+        say: Callable[[str], None] = warn_user,
         *,
         models: str = "",
         objects: Sequence[NamedObject] = (),

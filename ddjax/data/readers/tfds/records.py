@@ -1,11 +1,10 @@
 """The serialized examples in the shards of a prepared dataset, with their checksums verified."""
 
 import struct
-import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 
 _HEADER = struct.Struct("<QI")  # the length of a record, and the checksum of that length
 _BATCH = 256  # records
@@ -29,10 +28,9 @@ def read_records(path: Path, count: int, file_format: str) -> Iterator[bytes]:
     except (OSError, ValueError, KeyError, RuntimeError) as error:
         raise damaged_shard_error(path, " ".join(str(error).split())[:200]) from None
     if file_format == "parquet" and _PARQUET_BATCH <= count - remaining < count:
-        warnings.warn(
+        warn_user(
             f"the Parquet files in {path.parent} lack examples, which a fault of TFDS has left out; to train on all "
-            "examples, prepare the dataset as TFRecord or ArrayRecord",
-            stacklevel=1,
+            "examples, prepare the dataset as TFRecord or ArrayRecord"
         )
     elif remaining:
         raise damaged_shard_error(path, f"it has {count - remaining:,} instead of {count:,} records")
