@@ -6,7 +6,6 @@ import os
 import platform
 import re
 import stat
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,7 +13,7 @@ import jax
 import psutil
 
 from ddjax.backend.memo import is_sharing
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 
 _PROCESS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
@@ -82,10 +81,9 @@ def cache_folder() -> Path | None:
             folder = candidate.expanduser()
             folder.mkdir(0o700, parents=True, exist_ok=True)
             if not is_private(folder.stat()):
-                warnings.warn(
+                warn_user(
                     f"ddjax keeps no compiled code in {str(folder)!r}, because other users can write to it; remove "
-                    "their permission with chmod go-w",
-                    stacklevel=1,
+                    "their permission with chmod go-w"
                 )
             elif os.access(folder, os.W_OK):
                 return folder

@@ -5,7 +5,6 @@ import dataclasses
 import gc
 import re
 import shlex
-import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,7 @@ import jax
 from ddjax.backend import host, sharding
 from ddjax.backend.processes import max_over_processes
 from ddjax.commands import command_invocation
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
@@ -69,7 +68,7 @@ class Caller(NamedTuple):
     """
 
     say: Callable[[str], None] = lambda text: None
-    warn: Callable[[str], None] = warnings.warn
+    warn: Callable[[str], None] = warn_user
     interrupted: Callable[[], bool] = lambda: False
     own_process: bool = False
 

@@ -1,0 +1,65 @@
+"""Warnings point at the line from which the user has called ddjax."""
+
+import inspect
+import warnings
+from pathlib import Path
+
+import pytest
+
+import ddjax
+from ddjax.errors import warn_user
+
+pytestmark = pytest.mark.usefixtures("reused_programs")
+
+WEAK = {"rounds": 2, "devices": 4, "models": "linear", "dataset": "synthetic_classification", "verbose": False}
+
+
+def current_line():
+    return inspect.currentframe().f_back.f_lineno
+
+
+def locate(caught, words):
+    return [(warning.filename, warning.lineno) for warning in caught if words in str(warning.message)]
+
+
+def test_the_default_filter_shows_a_warning_for_each_line_that_trains():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")
+        line = current_line()
+        ddjax.train(**WEAK)
+        ddjax.train(**WEAK)
+    assert locate(caught, "weak setting") == [(__file__, line + 1), (__file__, line + 2)]
+
+
+def test_the_default_filter_shows_a_warning_once_for_one_line():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("default")
+        for _ in range(2):
+            warn_user("again")
+    assert len(caught) == 1
+
+
+def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
+    rounds = []
+
+    def aggregate(uploads):
+        rounds.append(1)
+        return ddjax.algorithms.Weights(uploads.weights)
+
+    def counting(population):
+        return ddjax.algorithms.build_fedavg(population, "counting", ddjax.algorithms.Variant(aggregate=aggregate))
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        line = current_line()
+        ddjax.sweep(**WEAK, algorithm=["distillation", counting])
+    for words in ("weak setting", "changes the Python variable"):
+        assert {*locate(caught, words)} == {(__file__, line + 1)}
+
+
+def test_no_other_warning_chooses_its_own_line():
+    """The deprecated names and `build` are called directly by users, so a fixed `stacklevel` is right for them."""
+    package = Path(ddjax.__file__).parent
+    files = [path for path in package.rglob("*.py") if path.parent.name != "deprecated"]
+    direct = {path.name for path in files if "warnings.warn" in path.read_text().replace("warnings.warn_explicit", "")}
+    assert direct <= {"experiment.py"}
