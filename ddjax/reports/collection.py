@@ -328,7 +328,8 @@ class Report:
         image = base64.b64encode(figure_bytes(drawn, dpi=150)).decode()
         figure = f'<img src="data:image/png;base64,{image}" width="720" alt="learning curves">'
         figure += f"<p>{html.escape(drawn.caption)}</p>"
-        return f"{comparison.as_table().html()}<p>{html.escape(f'{comparison.caption} {self.note}')}</p>{figure}"
+        paragraphs = "".join(f"<p>{html.escape(text)}</p>" for text in (comparison.caption, self.note) if text)
+        return f"{comparison.as_table().html()}{paragraphs}{figure}"
 
 
 def _previous_report_files(output: Path) -> set[str]:

@@ -64,13 +64,13 @@ def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] =
             f"{metric}_private_mean",
             "local test",
             f"{name} on local test sets",
-            f"Mean {name} of the devices on their local test sets (--private_test), after the last round.",
+            f"Mean {name} of the devices on their local test sets, after the last round.",
         ),
         "extra": Measure(
             f"{metric}_extra_mean",
             "extra test",
             f"{name} on the extra test set",
-            f"Mean {name} of the devices on the examples of --extra_test, after the last round.",
+            f"Mean {name} of the devices on the extra test set, after the last round.",
         ),
         "backdoor": Measure(
             "attack_success_rate",

@@ -102,7 +102,7 @@ def draw_graphs(sweep: ResultTable, curves: Curves) -> tuple[Panel, Drawing] | N
     tick = f" at {curves.x} = {runs['x'].max():,g}" if curves.x and runs["x"].notna().any() else ""
     caption = (
         f"Devices after the last round{tick}, for the smallest seed of each curve: brighter is better. Lines are the "
-        "links of the graph, or lead to the server; a run of ddjax train writes the bytes over each link to links.csv."
+        "links of the graph, or lead to the server."
     )
     panel = Panel(name, ("the graph", "devices"), [], caption)
     return panel, Drawing(svg_element(svg, name), files, [], caption)

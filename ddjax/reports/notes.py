@@ -132,7 +132,7 @@ def describe_redrawn_data(results: ResultTable) -> list[str]:
     if len({*held_out["reference_size"]} - {""}) < 2:
         return []
     return [
-        "The reference set is held out before the data are divided, so a change of reference_size also redraws the "
+        "The reference set is held out before the data are divided, so a change of its size also redraws the "
         "private data of the devices."
     ]
 
@@ -152,16 +152,20 @@ def describe_shrinking_data(results: ResultTable, curves: Curves) -> list[str]:
         return []
     return [
         f"With more devices, each has fewer examples: {most:,} with {few:,g} devices, {least:,} with {many:,g}. The "
-        "curves show both effects; a fixed --examples_per_device separates them."
+        "curves show both effects."
     ]
 
 
-def describe_run_warnings(results: ResultTable, curves: Curves) -> list[str]:
-    """Repeat the warnings that runs gave when they began, each with the curves that it concerns."""
+def describe_run_warnings(results: ResultTable, curves: Curves, for_caption: bool = False) -> list[str]:
+    """Repeat the warnings that runs gave when they began, each with the curves that it concerns.
+
+    A warning states a fact, and may add advice after a semicolon. A caption gets only the fact.
+    """
     concerned: dict[str, list[str]] = {}
     for run in curves.cells.index:
         for warning in results.records[run].warnings if run in results.records else ():
-            concerned.setdefault(warning, []).append(run)
+            fact = warning.removeprefix("weak setting: ").partition("; ")[0].replace("--", "")
+            concerned.setdefault(fact if for_caption else warning, []).append(run)
     return [f"{name_runs(curves, runs, curves.cells)}: {warning}." for warning, runs in concerned.items()]
 
 

@@ -143,7 +143,7 @@ def _trace_target(results: ResultTable, curves: Curves, goal: float, request: Re
     panel = trace_traffic_to_target(results, curves, goal, request.spread)
     panel = panel._replace(name=f"bytes_to_target_vs_{curves.x or 'curves'}-target={goal:g}")
     if not results.targets:
-        note = "No target was given: this is the largest multiple of 5 % that two curves (or the only one) met."
+        note = "The target is the largest multiple of 5 % that two curves (or the only one) met."
         panel = panel._replace(caption=f"{panel.caption} {note}")
     return add_report_call(panel, results, request, target_accuracy=goal)
 

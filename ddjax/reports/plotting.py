@@ -112,7 +112,7 @@ def plot_results(
     notes = describe_hidden_causes(results, curves.cells, [*curves.stated])
     notes += describe_redrawn_data(results) + describe_shrinking_data(results, curves)
     notes += ["Hyperparameters were selected on validation data."] if results.picked else []
-    notes += describe_run_warnings(results, curves)
+    notes += describe_run_warnings(results, curves, for_caption=True)
     panels[-1] = panels[-1]._replace(caption=" ".join([panels[-1].caption, *notes]))
     panels = apply_labels(panels, curves, ((x_name, x), (y_name, y)), col, {} if labels is None else labels)
     panels = apply_palette(panels, results, curves, palette)

@@ -17,6 +17,7 @@ from testlib.made_up_sweep import make_sweep
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
+from ddjax.reports.measures import report_measures
 
 ROUNDS = (0, 10, 20)
 GAPS = {"ring": 0.1, "torus": 0.4, "random_regular:4": 0.3}
@@ -139,6 +140,16 @@ def test_a_categorical_axis_and_panels():
     means = rows.groupby("topology", sort=False)["accuracy_mean"].mean()
     np.testing.assert_allclose(curves(figure, 1)["D-SGD"].get_ydata(), means)
     assert figure.axes[0].get_ylim() == figure.axes[1].get_ylim()
+
+
+@pytest.mark.usefixtures("sketched")
+def test_captions_name_no_flags_commands_or_files(tmp_path):
+    folder = make_sweep(tmp_path / "sweep")
+    report = ddjax.report(folder)
+    captions = [report.table().attrs["caption"], ddjax.plot(folder, x="devices").caption]
+    captions += [figure.caption for figure in report.figures.values()]
+    captions += [measure.caption for metric in ("accuracy", "mse") for measure in report_measures(metric).values()]
+    assert not [caption for caption in captions if re.search(r"--\w|ddjax|\.csv", caption)]
 
 
 def test_colours_show_the_algorithm_and_survive_where():
@@ -369,6 +380,11 @@ def test_a_sweep_keeps_its_gaps_its_warnings_and_its_colours(tmp_path):
         results = ddjax.sweep(algorithm=["gossip", "local_dsgd", "distillation"], **small, output_dir=tmp_path)
     np.testing.assert_allclose(results["spectral_gap"].dropna(), 2 / 3 * (1 - np.cos(2 * np.pi / 9)), rtol=1e-6)
     assert re.match(r"Distillation \(1 run\): weak setting", ddjax.report(tmp_path).note)
+    assert "raise --rounds" in ddjax.report(tmp_path).note
+    assert ddjax.plot(tmp_path).caption.endswith(
+        "Distillation (1 run): distillation draws each reference example fewer than 20 times, so its distillation "
+        "targets lag far behind."
+    )
     whole, part = (curves(ddjax.plot(table)) for table in (results, results.query("algorithm == 'local_dsgd'")))
     assert [line.get_color() for line in part.values()] == [whole[label].get_color() for label in part]
 

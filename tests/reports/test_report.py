@@ -395,7 +395,7 @@ def test_a_report_is_made_anew_in_its_place(tmp_path):
     assert first.keys() ^ second.keys() == of_targets
     pages = [files.pop("report.html").decode() for files in made]
     assert [name for name in first.keys() & second.keys() if second[name] != first[name]] == ["results.tex"]
-    assert "No target was given: this is the largest multiple" in pages[0]
+    assert "The target is the largest multiple" in pages[0]
     drawn = re.findall("<figure.*?</figure>", pages[0], re.DOTALL)
     assert [figure in pages[1] for figure in drawn].count(False) == 1
 

@@ -210,8 +210,8 @@ _ADVANTAGE = Measure(
     "audit_advantage",
     "audit",
     "membership-inference advantage",
-    "Advantage of a membership-inference attacker who sees all messages (--audit): 0 for random guessing, 1 for a "
-    "perfect attack.",
+    "Advantage of a membership-inference attacker who sees all messages: 0 for random guessing, 1 for a perfect "
+    "attack.",
     logarithmic=False,
 )
 

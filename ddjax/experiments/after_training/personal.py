@@ -26,7 +26,7 @@ def _summary_lines(run: Experiment, metric: str, score: np.ndarray) -> Iterator[
 
 
 def _report_labels(name: str) -> tuple[str, str, str]:
-    caption = f"Mean {name} of the devices on their local test sets, after local fine-tuning (--personal_steps)."
+    caption = f"Mean {name} of the devices on their local test sets, after local fine-tuning."
     return "after fine-tuning", f"{name} after fine-tuning", caption
 
 
