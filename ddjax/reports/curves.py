@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.figures.looks import Look, assign_looks, separate_dashes
+from ddjax.experiments.figures.looks import Look, assign_looks, join_rule, separate_dashes
 from ddjax.experiments.figures.panels import measure_spread
 from ddjax.experiments.options.conditions import BINDING, escapes_condition
 from ddjax.experiments.options.device_counts import is_formula
@@ -249,12 +249,21 @@ def _choose_naming(
 
 def _add_looks(results: ResultTable, curves: Curves, hue: str = "", style: str = "", col: str = "") -> Curves:
     """Give the curves their colours, dashes and markers."""
+    rules = [*filter(None, results.levels.get("consensus", ()))]
+    is_shown_otherwise = "consensus" in (style, col, *curves.along, *results.picked)
+    colors_rules = not hue and len(rules) > 1 and not is_shown_otherwise
     hue = hue or _choose_hue(results, curves.cells, curves.naming, [*curves.along, col, style])
     styles = [name for name in dict.fromkeys([style, *curves.naming]) if name == style or name != hue]
     styles = [name for name in styles if name not in ("", col)]
     first_runs = _pick_first_runs(curves.cells)
+    levels = {**results.levels}
+    if colors_rules and hue == "algorithm":
+        algorithms = first_runs.loc[first_runs["consensus"] != "", hue].unique()
+        levels[hue] = [*levels.get(hue, ()), *(join_rule(name, rule) for name in algorithms for rule in rules)]
+        first_runs = first_runs.assign(algorithm=[*map(join_rule, first_runs[hue], first_runs["consensus"])])
+        styles = [name for name in styles if name != "consensus"]
     variables = first_runs[[*dict.fromkeys([hue, *styles])]].to_dict("records")
-    looks = assign_looks(variables, hue, styles, results.levels, has_lines=not curves.categories)
+    looks = assign_looks(variables, hue, styles, levels, has_lines=not curves.categories)
     if curves.x:
         looks = separate_dashes(looks, [*first_runs.loc[first_runs["x"].isna(), "curve"]])
     return curves._replace(looks=looks, hue=hue)

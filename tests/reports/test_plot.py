@@ -17,6 +17,7 @@ from testlib.made_up_sweep import make_sweep
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
+from ddjax.experiments.figures.looks import choose_looks
 from ddjax.reports.measures import report_measures
 
 ROUNDS = (0, 10, 20)
@@ -150,6 +151,23 @@ def test_captions_name_no_flags_commands_or_files(tmp_path):
     captions += [figure.caption for figure in report.figures.values()]
     captions += [measure.caption for metric in ("accuracy", "mse") for measure in report_measures(metric).values()]
     assert not [caption for caption in captions if re.search(r"--\w|ddjax|\.csv", caption)]
+
+
+def test_consensus_rules_beside_another_algorithm_have_colours_of_their_own():
+    rules = ["gradient", "tracking", "neighbors", "fresh_tracking"]
+    graphs = ["ring", "torus"]
+    baseline = tabulate(topology=graphs, consensus=[None])
+    variants = tabulate(algorithm=["distillation"], topology=graphs, consensus=rules)
+    table = pd.concat([baseline, variants.assign(cell="rule-" + variants["cell"])])
+    whole = curves(ddjax.plot(table))
+    assert len({line.get_color() for line in whole.values()}) == 5
+    assert {line.get_linestyle() for label, line in whole.items() if label.endswith("torus")} == {"--"}
+    (part,) = curves(ddjax.plot(table, where="algorithm=distillation consensus=neighbors topology=ring")).values()
+    assert part.get_color() == whole["Distillation, neighbors, ring"].get_color()
+    for choice in ({"hue": "algorithm"}, {"style": "consensus"}, {"col": "consensus"}):
+        assert len({line.get_color() for line in curves(ddjax.plot(table, **choice)).values()}) == 2
+    of_single_runs = choose_looks([("dsgd", ""), ("distillation", ""), *(("distillation", rule) for rule in rules[1:])])
+    assert len({look.color for look in of_single_runs}) == 5
 
 
 def test_colours_show_the_algorithm_and_survive_where():

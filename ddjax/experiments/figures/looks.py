@@ -3,7 +3,9 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from ddjax.algorithms import CONSENSUS
 from ddjax.experiments.figures.figure_style import COLORS, MARKERS, STYLES
+from ddjax.experiments.options.settings import Settings
 
 _BLACK = len(COLORS) - 1
 # The colours of common algorithms in all figures; of two with one colour, the earlier one keeps it.
@@ -99,10 +101,18 @@ def _number_colors(values: Sequence[str], usual: Mapping[str, int]) -> dict[str,
     return numbers | {value: next(free) for value in values if value not in numbers}
 
 
+def join_rule(algorithm: str, rule: str) -> str:
+    """Name an algorithm with its consensus rule, so that each rule but the default gets a colour of its own."""
+    return algorithm if rule in ("", Settings.consensus) else f"{algorithm}, {rule}"
+
+
 def choose_looks(curves: Sequence[tuple[str, str]]) -> list[Look]:
     """Apply `assign_looks` to curves that are given by their algorithm and a label such as `ring, devices=8`."""
     variables = []
     for algorithm, label in curves:
+        rule, _, rest = label.partition(", ")
+        if rule.partition(":")[0] in CONSENSUS:
+            algorithm, label = join_rule(algorithm, rule), rest
         parts = enumerate(filter(None, label.split(", ")))
         names = {part.partition("=")[0] if "=" in part else str(place): part for place, part in parts}
         variables.append({"algorithm": algorithm} | names)
