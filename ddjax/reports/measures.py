@@ -2,8 +2,7 @@
 
 from collections.abc import Iterable
 
-from ddjax.experiments.figures.figure_style import AXES
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, AXES
 from ddjax.experiments.options.measurements import MEASUREMENTS, Measure
 from ddjax.learning import TASKS
 

@@ -8,8 +8,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.figures import figure_style
-from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores
+from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores, metric_label
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
 from ddjax.experiments.options.grids import FORMULAS, LABEL, parse_formulas
 from ddjax.experiments.options.titles import algorithm_title
@@ -92,7 +91,7 @@ class ResultTable(NamedTuple):
     def measured(self) -> str:
         """Label that names the data split used for evaluation and the metric, such as `test accuracy`."""
         splits = self.cells.get("evaluate_on", [])
-        return figure_style.metric_label(self.metric, [split for split in splits if split] or ["test"])
+        return metric_label(self.metric, [split for split in splits if split] or ["test"])
 
 
 def find_title(runs: pd.DataFrame, algorithm: str) -> str:

@@ -11,8 +11,9 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.figures.figure_style import Figure
-from ddjax.experiments.figures.line_figure import draw_figure, format_mean
+from ddjax.experiments.figures.line_figure import draw_figure
 from ddjax.experiments.figures.panels import Line, Panel, average_seeds, describe_spread
+from ddjax.experiments.formatting.units import format_mean
 from ddjax.experiments.options.titles import label_title, legend_title
 from ddjax.experiments.storage.files import write_atomically
 from ddjax.reports.read import ResultTable

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from ddjax.experiments.figures.line_figure import format_mean
+from ddjax.experiments.formatting.units import format_mean
 from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
 from ddjax.experiments.options.settings import Settings

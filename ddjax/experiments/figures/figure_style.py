@@ -12,7 +12,7 @@ import sys
 import tempfile
 import threading
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +39,8 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from ddjax.errors import InputError
+from ddjax.experiments.figures.looks import COLORS, MARKERS, STYLES
+from ddjax.experiments.formatting.scores import AXES, metric_label
 
 __all__ = [
     "AXES",
@@ -63,12 +65,6 @@ __all__ = [
     "transforms",
 ]
 
-# Okabe and Ito's colours, which colour-blind readers can tell apart.
-COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
-STYLES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (3, 1, 1, 1, 1, 1)), (0, (8, 2)), (0, (8, 2, 1, 2)), (0, (1, 3)))
-MARKERS = "osD^vPX<>ph*d"
-# Metric → name and scale.
-AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log"), "test_loss": ("loss", "linear")}
 # Fonts of Linux, macOS and Windows with Chinese, Japanese and Korean characters, which Matplotlib's own font lacks.
 FONTS = (
     *(f"Noto Sans CJK {region}" for region in ("SC", "TC", "JP", "KR")),
@@ -76,11 +72,6 @@ FONTS = (
     *("PingFang SC", "Hiragino Sans", "Hiragino Sans GB", "Apple SD Gothic Neo", "Arial Unicode MS"),
     *("Microsoft YaHei", "Microsoft JhengHei", "SimHei", "Yu Gothic", "Meiryo", "MS Gothic", "Malgun Gothic"),
 )
-
-
-def metric_label(metric: str, evaluated_on: Iterable[str]) -> str:
-    """Label a metric with the data splits on which it was measured, as in `test accuracy`."""
-    return f"{' and '.join(sorted(set(evaluated_on)))} {AXES[metric][0]}"
 
 
 _DRAWING = threading.RLock()  # Matplotlib's settings are global

@@ -21,6 +21,7 @@ from ddjax.experiments.figures.scales import (
     set_value_axis,
     set_x_axis,
 )
+from ddjax.experiments.formatting.units import format_mean
 
 _DASHES = ("none", "6 3", "7 3 2 3", "2 3", "7 2 2 2 2 2", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
 _WIDTHS = {"column": 3.25, "page": 6.75}  # inches, as in the template of ICML
@@ -55,20 +56,6 @@ class Drawing(NamedTuple):
     files: dict[str, bytes]
     points: list[tuple[int, float, float, str]]
     caption: str
-
-
-def format_mean(mean: float, half: float = math.nan) -> str:
-    """Format a mean to three significant figures, as in `0.912 ± 0.01`, or as an integer from 1000 on.
-
-    `half` is half the width of the confidence interval, and is left out if it is NaN. A NaN mean gives a dash.
-    """
-    if math.isnan(mean):
-        return "–"
-    text = f"{mean:,.0f}" if abs(mean) >= 1000 else f"{mean:#.3g}".rstrip(".")
-    if math.isnan(half):
-        return text
-    half = 0.0 if half < 1e-9 * abs(mean) else half  # rounding
-    return f"{text} ± {half:,.0f}" if half >= 10 else f"{text} ± {half:.2g}"
 
 
 def legend_swatch(look: Look) -> str:

@@ -4,9 +4,12 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import CONSENSUS
-from ddjax.experiments.figures.figure_style import COLORS, MARKERS, STYLES
 from ddjax.experiments.options.settings import Settings
 
+# Okabe and Ito's colours, which colour-blind readers can tell apart.
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+STYLES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (3, 1, 1, 1, 1, 1)), (0, (8, 2)), (0, (8, 2, 1, 2)), (0, (1, 3)))
+MARKERS = "osD^vPX<>ph*d"
 _BLACK = len(COLORS) - 1
 # The colours of common algorithms in all figures; of two with one colour, the earlier one keeps it.
 _USUAL_COLORS = {

@@ -1,7 +1,7 @@
 """Summary statistics and formatting of the devices' scores; Byzantine devices are excluded."""
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,8 @@ ADDITIONAL_METRICS = {
     "roc_auc": ("accuracy", "ROC AUC"),
     "r2": ("mse", "R²"),
 }
+# Metric → name and scale.
+AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log"), "test_loss": ("loss", "linear")}
 _STATISTIC = r"(_private|_personal|_new|_extra)?(_mean|_min|_max|_p10|_p90|_average_model)?"
 _ACCURACIES = rf"(balanced_|ensemble_)?accuracy{_STATISTIC}"
 # Patterns of the columns that ddjax measures → 1 if higher values are better, −1 if lower ones are, or else 0.
@@ -113,3 +115,8 @@ def score_statistics(metric: str, kind: str, score: np.ndarray | None) -> dict[s
         f"{metric}_{kind}_{name}": "" if score is None else statistic(drop_nan(score))
         for name, statistic in statistics.items()
     }
+
+
+def metric_label(metric: str, evaluated_on: Iterable[str]) -> str:
+    """Label a metric with the data splits on which it was measured, as in `test accuracy`."""
+    return f"{' and '.join(sorted(set(evaluated_on)))} {AXES[metric][0]}"

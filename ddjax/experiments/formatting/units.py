@@ -1,5 +1,6 @@
 """Formatting of numbers, sizes and durations for display."""
 
+import math
 from collections.abc import Collection
 
 _UNITS = {"TB": 1e12, "GB": 1e9, "MB": 1e6, "kB": 1e3, "bytes": 1.0}
@@ -40,3 +41,17 @@ def format_simulated_time(seconds: float) -> str:
     """Format a simulated time, from fractions of a second to months, with two significant figures."""
     unit, scale = next((pair for pair in (("h", 3600), ("min", 60)) if seconds >= pair[1]), ("s", 1))
     return f"{float(f'{seconds / scale:.2g}'):,g} {unit}"
+
+
+def format_mean(mean: float, half: float = math.nan) -> str:
+    """Format a mean to three significant figures, as in `0.912 ± 0.01`, or as an integer from 1000 on.
+
+    `half` is half the width of the confidence interval, and is left out if it is NaN. A NaN mean gives a dash.
+    """
+    if math.isnan(mean):
+        return "–"
+    text = f"{mean:,.0f}" if abs(mean) >= 1000 else f"{mean:#.3g}".rstrip(".")
+    if math.isnan(half):
+        return text
+    half = 0.0 if half < 1e-9 * abs(mean) else half  # rounding
+    return f"{text} ± {half:,.0f}" if half >= 10 else f"{text} ± {half:.2g}"
