@@ -37,10 +37,7 @@ def _reword_flag_error(message: str, fields: Mapping[str, Field]) -> str:
     if unknown and (usual := USUAL_ELSEWHERE.get(unknown[1])) in fields:
         return f"{unknown[0]}. Did you mean --{usual}?"
     for pattern, replacement in (
-        (
-            r"(--seeds=(\d+(,\d+)+)): invalid literal.*",
-            r"\1: must be the number of seeds; to list seeds, use --seed=\2",
-        ),
+        (r"(--seeds=([\d,]+)): invalid literal.*", r"\1: must be a number of seeds; to list them, use --seed=\2"),
         ("invalid literal for int.*", "must be a whole number"),
         ("could not convert string to float.*", "must be a number"),
         (r"\('Non-boolean argument.*", "must be true or false"),

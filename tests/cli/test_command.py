@@ -92,7 +92,7 @@ def test_help_does_not_load_the_package(words):
         (["--devices=4"], "name the command before its flags, as in ddjax train --devices=4"),
         (["plots", "x.png"], "usage: "),
         (["train", "--devices=x"], "must be a whole number"),
-        (["sweep", "--seeds=0,1"], "--seeds=0,1: must be the number of seeds; to list seeds, use --seed=0,1"),
+        (["sweep", "--seeds=0,1"], "--seeds=0,1: must be a number of seeds; to list them, use --seed=0,1"),
         (["train", "--help=privat"], "unknown section 'privat'; did you mean 'privacy'?"),
     ],
 )
@@ -100,7 +100,7 @@ def test_a_mistake_is_one_line(call, words, message):
     code, out, err = call("/usr/bin/ddjax", *words)
     assert (code, out, err.count("\n")) == (2, "", 1)
     assert message in err
-    assert err.startswith(f"ddjax {words[0]}: " if words[0] in ("plots", "train") else "ddjax: ")
+    assert err.startswith(f"ddjax {words[0]}: " if words[0] in ("plots", "train", "sweep") else "ddjax: ")
 
 
 @pytest.mark.parametrize(
