@@ -167,7 +167,9 @@ def test_consensus_rules_beside_another_algorithm_have_colours_of_their_own():
     for choice in ({"hue": "algorithm"}, {"style": "consensus"}, {"col": "consensus"}):
         assert len({line.get_color() for line in curves(ddjax.plot(table, **choice)).values()}) == 2
     of_single_runs = choose_looks([("dsgd", ""), ("distillation", ""), *(("distillation", rule) for rule in rules[1:])])
+    of_a_study = choose_looks([("dsgd", "ring"), *(("distillation", f"ring, consensus={rule}") for rule in rules)])
     assert len({look.color for look in of_single_runs}) == 5
+    assert of_a_study == of_single_runs
 
 
 def test_colours_show_the_algorithm_and_survive_where():

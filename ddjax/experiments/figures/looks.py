@@ -113,12 +113,11 @@ def choose_looks(curves: Sequence[tuple[str, str]]) -> list[Look]:
     """Apply `assign_looks` to curves that are given by their algorithm and a label such as `ring, devices=8`."""
     variables = []
     for algorithm, label in curves:
-        rule, _, rest = label.partition(", ")
-        if rule.partition(":")[0] in CONSENSUS:
-            algorithm, label = join_rule(algorithm, rule), rest
-        parts = enumerate(filter(None, label.split(", ")))
+        texts = label.split(", ")
+        rule = next((text for text in texts if text.startswith("consensus=") or text in CONSENSUS), "")
+        parts = enumerate(text for text in texts if text not in ("", rule))
         names = {part.partition("=")[0] if "=" in part else str(place): part for place, part in parts}
-        variables.append({"algorithm": algorithm} | names)
+        variables.append({"algorithm": join_rule(algorithm, rule.removeprefix("consensus="))} | names)
     varying = [
         name
         for name in dict.fromkeys(name for curve in variables for name in curve)
