@@ -86,11 +86,9 @@ class DivergedError(FloatingPointError):
 
 
 def warn_user(text: str, category: type[Warning] = UserWarning) -> None:
-    """Issue a warning that points at the line from which the user has called ddjax.
-
-    The stack of a worker thread has no such line, so the line comes from the thread that waits for the worker.
-    """
+    """Issue a warning that points at the line from which the user has called ddjax."""
     current = sys._getframe()
+    # The stack of a worker thread has no such line, but that of the thread that waits for the worker does.
     callers = map(_find_caller, (current, *sys._current_frames().values()))
     frame = next(filter(None, callers), current)
     module = frame.f_globals.get("__name__", "")

@@ -157,10 +157,7 @@ def describe_shrinking_data(results: ResultTable, curves: Curves) -> list[str]:
 
 
 def describe_run_warnings(results: ResultTable, curves: Curves, for_caption: bool = False) -> list[str]:
-    """Repeat the warnings that runs gave when they began, each with the curves that it concerns.
-
-    A warning states a fact, and may add advice after a semicolon. A caption gets only the fact.
-    """
+    """Repeat the runs' warnings, each with the curves that it concerns; a caption omits the advice after `;`."""
     concerned: dict[str, list[str]] = {}
     for run in curves.cells.index:
         for warning in results.records[run].warnings if run in results.records else ():

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-import scipy.sparse
+import scipy.sparse  # SciPy loads the slow `scipy.integrate` only on first use
 from scipy import special
 
 from ddjax.errors import InputError
@@ -86,10 +86,8 @@ def running_average(rounds: np.ndarray, values: np.ndarray, weights: np.ndarray)
       >>> running_average(np.arange(4), np.array([4.0, 4, 4, 4]), np.ones(4)).tolist()
       [4.0, 4.0, 4.0, 4.0]
     """
-    from scipy import integrate  # slow to import
-
-    total = integrate.cumulative_trapezoid(weights * values, rounds, initial=0) + weights[0] * values[..., :1]
-    return total / (integrate.cumulative_trapezoid(weights, rounds, initial=0) + weights[0])
+    total = scipy.integrate.cumulative_trapezoid(weights * values, rounds, initial=0) + weights[0] * values[..., :1]
+    return total / (scipy.integrate.cumulative_trapezoid(weights, rounds, initial=0) + weights[0])
 
 
 def mixing_decay(matrices: Sequence[scipy.sparse.csr_array]) -> float:

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 import ddjax
+from ddjax.algorithms import Variant, Weights, build_fedavg
+from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.errors import warn_user
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
@@ -44,11 +46,9 @@ def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
 
     def aggregate(uploads):
         rounds.append(1)
-        return ddjax.algorithms.Weights(uploads.weights)
+        return Weights(uploads.weights)
 
-    def counting(population):
-        return ddjax.algorithms.build_fedavg(population, "counting", ddjax.algorithms.Variant(aggregate=aggregate))
-
+    counting = FEDERATED("counting", lambda models: build_fedavg(models, "counting", Variant(aggregate=aggregate)))
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         line = current_line()

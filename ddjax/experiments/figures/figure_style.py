@@ -39,13 +39,12 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from ddjax.errors import InputError
-from ddjax.experiments.figures.looks import COLORS, MARKERS, STYLES
+from ddjax.experiments.figures.looks import COLORS, STYLES
 from ddjax.experiments.formatting.scores import AXES, metric_label
 
 __all__ = [
     "AXES",
     "COLORS",
-    "MARKERS",
     "STYLES",
     "Artist",
     "Axes",
