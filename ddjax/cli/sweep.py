@@ -3,14 +3,16 @@
     ddjax sweep --algorithm=local,dsgd,distillation --devices=8,32,128 --seeds=5 --output_dir=runs/sizes
 
 The sweep writes into that folder: results.csv and results.parquet (a row per run and evaluation, a column per flag),
-timings.csv, failures.csv, and a folder per run. After an interruption, the same command continues the sweep. `ddjax
-report` draws the figures.
+timings.csv, failures.csv, and a folder per run. It ends with its main table if that fits the screen, and `ddjax report`
+draws the figures. After an interruption, the same command continues the sweep.
 """
 
 import contextlib
 import functools
 import shlex
+import shutil
 import sys
+import textwrap
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -26,9 +28,16 @@ from ddjax.cli.sweep_progress import Display
 from ddjax.commands import command_invocation, current_command_line, message_prefix
 from ddjax.experiments.stopwatch import process_age
 from ddjax.phrases import format_count
+from ddjax.reports.comparison import ABOUT_BOLD, compare_runs
+from ddjax.reports.curves import find_curves
+from ddjax.reports.read import read_results
+from ddjax.reports.record import attach_record, read_record
 from ddjax.sweeps import course, plan
 from ddjax.sweeps.context import Context, open_sweep
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
+from ddjax.sweeps.stored_plan import read_plan
+
+_MOST_ROWS = 50_000  # of results; with more, making the main table would delay the end of a sweep
 
 
 class _Console(Reporter):
@@ -60,6 +69,19 @@ class _Console(Reporter):
         if len(failures):
             reasons = ", ".join(f"{number} {status}" for status, number in failures["status"].value_counts().items())
             self.warn(f"{reasons}; {path}/failures.csv says why")
+
+    def show_results(self, folder: Path) -> None:
+        with contextlib.suppress(Exception):  # the results are stored, and `ddjax report` says what is wrong
+            rows = pd.read_parquet(folder / "results.parquet")  # complete even in the partial copy of a URL
+            if len(rows) > _MOST_ROWS:
+                return
+            results = read_results([attach_record(rows, read_record(read_plan(folder)))])
+            comparison = compare_runs(results, find_curves(results))
+            width, height = shutil.get_terminal_size(fallback=(120, 40))
+            caption = textwrap.wrap(comparison.caption.replace(f" {ABOUT_BOLD}", ""), width)
+            lines = ["", *comparison.texts.to_string(index_names=False).splitlines(), "", *caption]
+            if len(lines) < height and max(map(len, lines)) <= width:
+                self.say("\n".join(lines))
 
 
 select = functools.partial(course.select, context=Context(_Console()))

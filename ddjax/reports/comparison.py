@@ -36,6 +36,7 @@ SPREADS = {
     "range": "mean (smallest to largest)",
     "none": "mean",
 }
+ABOUT_BOLD = "Bold marks a row that beats every other in its column (t-test paired by seed, p < 0.05)."
 _CONDITIONS = [name for name, field in setting_fields(Settings).items() if field.section in ("Data", "Privacy")]
 _NEVER_REPEATED = select_fields(lambda field: field.absence or field.blank_is_value)
 _COLUMN_WIDTH = 52  # characters that fit into one column of a two-column page
@@ -469,7 +470,7 @@ def _write_caption(sweep: ResultTable, numbers: pd.DataFrame, quantity: str, spr
         counts = ", ".join(f"{count} for {name}" for name, count in sweep.trials)
         sentences.append(f"The numbers of trials differ: {counts}.")
     if numbers["best"].any():
-        sentences.append("Bold marks a row that beats every other in its column (t-test paired by seed, p < 0.05).")
+        sentences.append(ABOUT_BOLD)
     if ((numbers["seeds"] > 0) & (numbers["seeds"] < attempted)).any():
         sentences.append("† Some runs diverged or failed, and are left out.")
     return " ".join(sentences)

@@ -229,7 +229,9 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
     column = plan.selection_column(settings, runs)
     if column:
         return select(runs, column, command_line, settings, context).code
-    code, _ = execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, context)
+    code, store = execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, context)
+    if not store.count_waiting():
+        reporter.show_results(store.path)
     return code
 
 

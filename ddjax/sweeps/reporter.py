@@ -78,5 +78,8 @@ class Reporter:
         for status, reasons in failures.groupby("status")["reason"]:
             self.warn(f"{len(reasons)} of {format_count(total, 'run')} {status}; the first because {reasons.iloc[0]}")
 
+    def show_results(self, folder: Path) -> None:
+        """Show the main table of the sweep in the local `folder`, once all runs have ended; a selection has its own."""
+
 
 SILENT = Reporter()
