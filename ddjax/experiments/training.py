@@ -5,7 +5,6 @@ import dataclasses
 import gc
 import re
 import shlex
-import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,13 +15,13 @@ import jax
 from ddjax.backend import host, sharding
 from ddjax.backend.processes import max_over_processes
 from ddjax.commands import command_invocation
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.experiment import build_experiment, trace_users_code
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses, suggest_variant
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.distillation_weight import describe_default_weight
@@ -69,7 +68,7 @@ class Caller(NamedTuple):
     """
 
     say: Callable[[str], None] = lambda text: None
-    warn: Callable[[str], None] = warnings.warn
+    warn: Callable[[str], None] = warn_user
     interrupted: Callable[[], bool] = lambda: False
     own_process: bool = False
 
@@ -233,7 +232,7 @@ def _train(
     if first_round > settings.rounds:
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
     lines = [*describe_experiment(experiment, request.present), f"  memory     {memory}"]
-    lines += [f"  note       {note}" for note in (*notes, suggest_variant(experiment)) if note]
+    lines += [f"  note       {note}" for note in notes if note]
     if len((selection := select_models(experiment)).devices) < selection.trained:
         lines.append(f"  models     the run keeps {selection}")
     if settings.resume:

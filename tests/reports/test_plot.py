@@ -17,6 +17,8 @@ from testlib.made_up_sweep import make_sweep
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
+from ddjax.experiments.figures.looks import choose_looks
+from ddjax.reports.measures import report_measures
 
 ROUNDS = (0, 10, 20)
 GAPS = {"ring": 0.1, "torus": 0.4, "random_regular:4": 0.3}
@@ -139,6 +141,35 @@ def test_a_categorical_axis_and_panels():
     means = rows.groupby("topology", sort=False)["accuracy_mean"].mean()
     np.testing.assert_allclose(curves(figure, 1)["D-SGD"].get_ydata(), means)
     assert figure.axes[0].get_ylim() == figure.axes[1].get_ylim()
+
+
+@pytest.mark.usefixtures("sketched")
+def test_captions_name_no_flags_commands_or_files(tmp_path):
+    folder = make_sweep(tmp_path / "sweep")
+    report = ddjax.report(folder)
+    captions = [report.table().attrs["caption"], ddjax.plot(folder, x="devices").caption]
+    captions += [figure.caption for figure in report.figures.values()]
+    captions += [measure.caption for metric in ("accuracy", "mse") for measure in report_measures(metric).values()]
+    assert not [caption for caption in captions if re.search(r"--\w|ddjax|\.csv", caption)]
+
+
+def test_consensus_rules_beside_another_algorithm_have_colours_of_their_own():
+    rules = ["gradient", "tracking", "neighbors", "fresh_tracking"]
+    graphs = ["ring", "torus"]
+    baseline = tabulate(topology=graphs, consensus=[None])
+    variants = tabulate(algorithm=["distillation"], topology=graphs, consensus=rules)
+    table = pd.concat([baseline, variants.assign(cell="rule-" + variants["cell"])])
+    whole = curves(ddjax.plot(table))
+    assert len({line.get_color() for line in whole.values()}) == 5
+    assert {line.get_linestyle() for label, line in whole.items() if label.endswith("torus")} == {"--"}
+    (part,) = curves(ddjax.plot(table, where="algorithm=distillation consensus=neighbors topology=ring")).values()
+    assert part.get_color() == whole["Distillation, neighbors, ring"].get_color()
+    for choice in ({"hue": "algorithm"}, {"style": "consensus"}, {"col": "consensus"}):
+        assert len({line.get_color() for line in curves(ddjax.plot(table, **choice)).values()}) == 2
+    of_single_runs = choose_looks([("dsgd", ""), ("distillation", ""), *(("distillation", rule) for rule in rules[1:])])
+    of_a_study = choose_looks([("dsgd", "ring"), *(("distillation", f"ring, consensus={rule}") for rule in rules)])
+    assert len({look.color for look in of_single_runs}) == 5
+    assert of_a_study == of_single_runs
 
 
 def test_colours_show_the_algorithm_and_survive_where():
@@ -369,6 +400,11 @@ def test_a_sweep_keeps_its_gaps_its_warnings_and_its_colours(tmp_path):
         results = ddjax.sweep(algorithm=["gossip", "local_dsgd", "distillation"], **small, output_dir=tmp_path)
     np.testing.assert_allclose(results["spectral_gap"].dropna(), 2 / 3 * (1 - np.cos(2 * np.pi / 9)), rtol=1e-6)
     assert re.match(r"Distillation \(1 run\): weak setting", ddjax.report(tmp_path).note)
+    assert "raise --rounds" in ddjax.report(tmp_path).note
+    assert ddjax.plot(tmp_path).caption.endswith(
+        "Distillation (1 run): distillation draws each reference example fewer than 20 times, so its distillation "
+        "targets lag far behind."
+    )
     whole, part = (curves(ddjax.plot(table)) for table in (results, results.query("algorithm == 'local_dsgd'")))
     assert [line.get_color() for line in part.values()] == [whole[label].get_color() for label in part]
 

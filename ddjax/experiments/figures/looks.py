@@ -3,8 +3,13 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from ddjax.experiments.figures.figure_style import COLORS, MARKERS, STYLES
+from ddjax.algorithms import CONSENSUS
+from ddjax.experiments.options.settings import Settings
 
+# Okabe and Ito's colours, which colour-blind readers can tell apart.
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+STYLES: tuple[Any, ...] = ("-", "--", "-.", ":", (0, (3, 1, 1, 1, 1, 1)), (0, (8, 2)), (0, (8, 2, 1, 2)), (0, (1, 3)))
+MARKERS = "osD^vPX<>ph*d"
 _BLACK = len(COLORS) - 1
 # The colours of common algorithms in all figures; of two with one colour, the earlier one keeps it.
 _USUAL_COLORS = {
@@ -99,13 +104,20 @@ def _number_colors(values: Sequence[str], usual: Mapping[str, int]) -> dict[str,
     return numbers | {value: next(free) for value in values if value not in numbers}
 
 
+def join_rule(algorithm: str, rule: str) -> str:
+    """Name an algorithm with its consensus rule, so that each rule but the default gets a colour of its own."""
+    return algorithm if rule in ("", Settings.consensus) else f"{algorithm}, {rule}"
+
+
 def choose_looks(curves: Sequence[tuple[str, str]]) -> list[Look]:
     """Apply `assign_looks` to curves that are given by their algorithm and a label such as `ring, devices=8`."""
     variables = []
     for algorithm, label in curves:
-        parts = enumerate(filter(None, label.split(", ")))
+        texts = label.split(", ")
+        rule = next((text for text in texts if text.startswith("consensus=") or text in CONSENSUS), "")
+        parts = enumerate(text for text in texts if text not in ("", rule))
         names = {part.partition("=")[0] if "=" in part else str(place): part for place, part in parts}
-        variables.append({"algorithm": algorithm} | names)
+        variables.append({"algorithm": join_rule(algorithm, rule.removeprefix("consensus="))} | names)
     varying = [
         name
         for name in dict.fromkeys(name for curve in variables for name in curve)
