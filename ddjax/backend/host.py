@@ -18,6 +18,7 @@ from ddjax.errors import InputError, warn_user
 _PROCESS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
 _CPUS = Path("/proc/cpuinfo")
+_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3  # options of mallopt(3), whose values are bytes
 
 
 def read_xla_flags() -> str:
@@ -110,12 +111,39 @@ def is_private(status: os.stat_result) -> bool:
     return status.st_uid == os.geteuid() and not status.st_mode & forbidden_bits
 
 
+def keep_freed_memory() -> None:
+    """Let glibc keep memory that XLA frees, because XLA soon asks for it again.
+
+    Otherwise, the operating system keeps clearing new pages, which takes a fifth of a short run with `cnn`.
+    """
+    for option, size in ((_TRIM_THRESHOLD, 2**31 - 1), (_TOP_PAD, 2**26), (_MMAP_THRESHOLD, 2**31 - 1)):
+        _call_glibc("mallopt", option, size)
+
+
 def release_freed_memory() -> None:
     """Return freed memory to the operating system; glibc keeps much of it after data loading and compilation."""
-    if is_sharing():  # the next run of the sweep needs the memory again
-        return
+    if not is_sharing():  # otherwise, the next run of the sweep needs the memory again
+        _call_glibc("malloc_trim", 0)
+
+
+@contextlib.contextmanager
+def shrink_arenas() -> Iterator[None]:
+    """Return the memory that is freed in the `with` block, even if other threads have allocated it.
+
+    glibc shrinks the end of a thread's arena only during a call of `free`, and never after `keep_freed_memory`.
+    """
+    for option in (_TRIM_THRESHOLD, _TOP_PAD):
+        _call_glibc("mallopt", option, 0)
+    try:
+        yield
+    finally:
+        release_freed_memory()
+        keep_freed_memory()
+
+
+def _call_glibc(function: str, *arguments: int) -> None:
     with contextlib.suppress(AttributeError, OSError, TypeError):  # another C library
-        ctypes.CDLL(None).malloc_trim(0)
+        getattr(ctypes.CDLL(None), function)(*arguments)
 
 
 def _cgroup_directories(controller: str) -> Iterator[Path]:

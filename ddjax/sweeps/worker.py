@@ -153,10 +153,11 @@ def start_worker(settings: Settings, own_process: bool = True) -> int:
 def forget_sweep() -> None:
     """Drop the data and the programs of earlier runs; the next runs may keep data in an eighth of the free memory."""
     global _memo, _lookahead
-    _lookahead.close()
-    for accelerator in _accelerators:
-        accelerator.forget()
-    _memo.clear()
+    with host.shrink_arenas():
+        _lookahead.close()
+        for accelerator in _accelerators:
+            accelerator.forget()
+        _memo.clear()
     free = min(memory.available_run_memory(), host.available_host_memory())
     _memo = Memo(free / 8)
     _lookahead = Lookahead(count_compiler_threads(), free / 16)

@@ -1,7 +1,6 @@
 """Execution settings that commands share: cores, accelerators, processes, precision and the compilation cache."""
 
 import contextlib
-import ctypes
 import functools
 import importlib.metadata
 import mmap
@@ -19,15 +18,12 @@ import jaxlib
 from ddjax.backend import sharding, strategies, unstable
 from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.compilation_cache import remove_truncated_entries
-from ddjax.backend.host import available_cores, cache_folder, read_xla_flags
+from ddjax.backend.host import available_cores, cache_folder, keep_freed_memory, read_xla_flags
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.muting import share_between_threads
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.options.settings import Settings
 from ddjax.phrases import format_count
-
-# M_TRIM_THRESHOLD, M_TOP_PAD and M_MMAP_THRESHOLD of mallopt(3), and their values in bytes.
-_MALLOC = {-1: 2**31 - 1, -2: 2**26, -3: 2**31 - 1}
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
 PRECISIONS = ("float32", "tf32", "bfloat16", "float64")
@@ -72,7 +68,7 @@ def configure_jax(
             f"{address}, {processes} and {process}"
         )
     _check_cuda_plugins(warn)
-    _keep_memory()
+    keep_freed_memory()
     _enable_compilation_cache()
     _host_devices(settings.host_devices or available_cores())
     with _extend_collective_timeout():
@@ -203,17 +199,6 @@ def _processes_here() -> int:
 def silence_stdout() -> None:
     """Silence stdout until the process ends, including output of libraries; errors still go to stderr."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-
-
-def _keep_memory() -> None:
-    """Let glibc keep memory that XLA frees, because XLA soon asks for it again.
-
-    Otherwise, the operating system keeps clearing new pages, which takes a fifth of a short run with `cnn`.
-    """
-    with contextlib.suppress(OSError, AttributeError, TypeError):  # other platforms have no such function
-        mallopt = ctypes.CDLL(None).mallopt
-        for option, size in _MALLOC.items():
-            mallopt(option, size)
 
 
 def _enable_compilation_cache() -> None:
