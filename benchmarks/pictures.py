@@ -19,7 +19,7 @@ import matplotlib
 from common import DOCS, RUNS, make_panels, merge_legends, run_ddjax, run_study, run_sweep
 from matplotlib.figure import Figure
 from rivals import draw_rivals
-from traffic import draw_traffic
+from traffic import draw_architectures, draw_traffic
 
 import ddjax
 
@@ -57,10 +57,10 @@ def save(figure: Figure, name: str) -> None:
 
 
 def readme() -> None:
-    """Run README's sweep, and copy its two figures."""
+    """Run README's sweep, and copy its figure; draw the second figure from the comparison at equal traffic."""
     run_commands(read_blocks(ROOT / "README.md", "bash"))
-    for name in "devices.png", "traffic.png":
-        shutil.copy(name, DOCS / f"readme_{name}")
+    shutil.copy("devices.png", DOCS / "readme_devices.png")
+    draw_architectures().savefig(DOCS / "readme_traffic.png", dpi=300)
 
 
 def first_sweep() -> None:

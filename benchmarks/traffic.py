@@ -8,6 +8,8 @@ import pandas as pd
 from common import final_by_seed, format_against, format_megabytes, merge_legends, run_once, write_table
 from matplotlib.figure import Figure
 
+from ddjax.sweeps.statistics import confidence_interval
+
 STEPS = 400
 BUDGETS = (1.1, 3.3, 16, math.inf)  # MB of all devices together
 # With `reference_dataset`, the private examples do not depend on the size of the reference set.
@@ -120,6 +122,12 @@ def equal_traffic() -> None:
     write_table("equal traffic", ["budget", *(f"{format_megabytes(mb)} MB" for mb in BUDGETS[:-1]), "no limit"], rows)
 
 
+def choose_style(name: str) -> dict[str, str]:
+    """Return the style of an algorithm's line, which is solid if the algorithm sends predictions."""
+    style = {"linestyle": "-", "marker": "o"} if name in DISTILLATION else {"linestyle": "--", "marker": "s"}
+    return style | {"color": COLORS[NAMES.index(name)]}
+
+
 def draw_traffic() -> Figure:
     """Draw the accuracy of the selected settings against their traffic, with a panel for each problem."""
     figure = Figure(figsize=(6.75, 3.2), layout="constrained")
@@ -127,9 +135,25 @@ def draw_traffic() -> Figure:
     for axis, (problem, results) in zip(panels, run_selected().groupby("problem", sort=False), strict=True):
         for name, runs in results.drop_duplicates(["row", "MB", "seed"]).groupby("row", sort=False):
             means = runs.groupby("MB").accuracy_mean.mean()
-            style = {"linestyle": "-", "marker": "o"} if name in DISTILLATION else {"linestyle": "--", "marker": "s"}
-            axis.plot(means.index, means, color=COLORS[NAMES.index(name)], label=name, **style)
+            axis.plot(means.index, means, label=name, **choose_style(name))
         axis.set(title=problem, xscale="log", xlabel="total traffic (MB)", ylabel="test accuracy")
         axis.legend()
     merge_legends(figure)
+    return figure
+
+
+def draw_architectures() -> Figure:
+    """Draw the problem with four architectures alone and with intervals, for README."""
+    results = run_selected().query("problem == 'four architectures'").drop_duplicates(["row", "MB", "seed"])
+    figure = Figure(figsize=(3.25, 3.05), layout="constrained")
+    axis = figure.subplots()
+    for name, runs in results.groupby("row", sort=False):
+        accuracy = 100 * runs.pivot(index="MB", columns="seed", values="accuracy_mean")
+        means, halves = zip(*map(confidence_interval, accuracy.to_numpy()), strict=True)
+        label = name.removesuffix(", rule of the paper")
+        axis.errorbar(accuracy.index, means, halves, label=label, elinewidth=0.8, capsize=1.5, **choose_style(name))
+    axis.set(xscale="log", xlabel="total traffic (MB)", ylabel="mean test accuracy (%)")
+    axis.xaxis.set_major_formatter("{x:g}")
+    axis.grid(alpha=0.3)
+    figure.legend(loc="outside lower center", frameon=False, handlelength=3, labelspacing=0.2)
     return figure

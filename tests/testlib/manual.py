@@ -23,6 +23,7 @@ NOT_RUN = {
     r"\A(ddjax.plot|ddjax.report)\((results|study)\b.*\n\Z": "is a line of an example, which test_examples.py runs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
+    r"^ddjax plots \S+ runs/readme": "draws such an experiment, as benchmarks/pictures.py does",
 }
 # Flags that replace those of a command, or are added to it.
 _SHORT = {"rounds": 2, "eval_every": 1}
@@ -183,9 +184,8 @@ def _write_encoder():
 _INPUTS = {
     "=mnist": lambda: _write_images("mnist", (28, 28)),
     "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
-    # The Flax tutorial and README hold out more images than the file above has, so these entries replace that file.
+    # The Flax tutorial holds out more images than the file above has, so this entry replaces that file.
     '"eval_examples": 2000': lambda: _write_images("fashion_mnist", (28, 28), count=3000, tests=2000),
-    "--eval_examples=2000": lambda: _write_images("fashion_mnist", (28, 28), count=3000, tests=2000),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
     "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),
