@@ -68,7 +68,7 @@ RIVALS = {
     "FedAvg per architecture, 1 bit": (make_one_bit_levels("fedavg_per_architecture"), SGD),
 }
 NAMES = [*DISTILLATION, *RIVALS]
-COLORS = "#0072B2", "#009E73", "#56B4E9", "#000000", "#D55E00", "#E69F00", "#CC79A7", "#777777"
+COLORS = "#0072B2", "#009E73", "#CC79A7", "#000000", "#D55E00", "#E69F00", "#56B4E9", "#777777"
 PROBLEMS = {
     "linear models": ("linear", NAMES[:6]),
     "MLPs": ("mlp_128", [*NAMES[:2], *NAMES[3:6]]),
@@ -145,7 +145,7 @@ def draw_traffic() -> Figure:
 def draw_architectures() -> Figure:
     """Draw the problem with four architectures alone and with intervals, for README."""
     results = run_selected().query("problem == 'four architectures'").drop_duplicates(["row", "MB", "seed"])
-    figure = Figure(figsize=(3.25, 3.05), layout="constrained")
+    figure = Figure(figsize=(3.25, 3.42), layout="constrained")
     axis = figure.subplots()
     for name, runs in results.groupby("row", sort=False):
         accuracy = 100 * runs.pivot(index="MB", columns="seed", values="accuracy_mean")

@@ -17,6 +17,7 @@ from ddjax.reports.read import NUMBERS, ResultTable, find_title, read_example_co
 from ddjax.reports.variables import WHOLE_RUN
 
 _MOST_DETAILED = 3  # of more differing settings, a caption has only the names
+_LONGEST_LISTING = 200  # characters; a setting whose values need more also has only its name
 
 
 def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
@@ -70,7 +71,8 @@ def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequ
     names = [name for name in list_differing(results, runs) if name not in stated]
     texts = [name_setting(name) for name in names]
     if len(names) <= _MOST_DETAILED:
-        texts = [f"{text} ({_list_values(runs, name, stated)})" for text, name in zip(texts, names, strict=True)]
+        pairs = zip(texts, (_list_values(runs, name, stated) for name in names), strict=True)
+        texts = [text if len(listing) > _LONGEST_LISTING else f"{text} ({listing})" for text, listing in pairs]
     return [f"The runs also differ in {', '.join(texts)}."] if names else []
 
 

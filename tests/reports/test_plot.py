@@ -438,3 +438,13 @@ def test_a_pdf_adds_nothing_to_the_log_of_an_absl_script(caplog, tmp_path):
     caplog.set_level("INFO")
     ddjax.plot(GRAPHS, x="devices").savefig(tmp_path / "figure.pdf")
     assert not caplog.records
+
+
+def test_a_caption_only_names_a_setting_whose_values_would_fill_lines():
+    def caption(devices):
+        table = tabulate(algorithm=["dsgd", "gossip", "fedprox"], devices=devices)
+        table["learning_rate"] = table["algorithm"].map(len) / table["devices"]
+        return ddjax.plot(table, x="devices", hue="algorithm").caption
+
+    assert "also differ in learning rate (1 with D-SGD" in caption([4, 8])
+    assert "also differ in learning rate." in caption([4, 8, 16, 32])
