@@ -74,6 +74,7 @@ def outline_program(jaxpr: Any) -> Iterator[tuple]:
     The length is `None` unless the operation is a scan. Input shapes are listed only for matrix multiplications,
     convolutions and the CPU kernels.
     """
+    equation: Any
     for equation in walk_equations(jaxpr):
         name = equation.primitive.name
         costly = name in ("dot_general", "conv_general_dilated", KERNEL_PRIMITIVE)
