@@ -52,7 +52,7 @@ def test_a_weak_setting_has_a_warning_that_its_remedy_removes(weak, remedy, word
 
 
 def test_a_default_run_recommends_no_other_partition_or_algorithm(capsys):
-    ddjax.train(rounds=0)
+    ddjax.train(rounds=0, host_devices=1)
     overview = capsys.readouterr().out
     assert "  partition  dirichlet, alpha 0.5: label skew" in overview
     for advice in ("  note ", "class_shares", "student_distillation", "recommended"):
