@@ -104,7 +104,7 @@ def choose_micro_batch(platform: str, convolutional: bool) -> int:
 # activations on reference examples take most of the cache.
 _CHUNK_BYTES = 2**19
 _DISTILLING_BYTES = 2**17
-# Bytes of the minibatches of a chunk, fitted to linear models and small MLPs with caches of 1 MB per core.
+# Bytes of the private minibatches of a chunk, fitted to linear models and small MLPs with caches of 1 MB per core.
 _MINIBATCH_BYTES = 110_000
 # Bytes of parameters from which a GPU trains one convolutional model at a time (a guess): `resnet14` has more, and
 # `cnn` has fewer. Several devices at a time make grouped convolutions, for which cuDNN is less optimized, but which
@@ -124,11 +124,13 @@ def choose_device_chunk(platform: str, convolutional: bool, parameter_bytes: int
     return 1 if convolutional else 2 ** max(1, round(math.log2(size / parameter_bytes)))
 
 
-def limit_training_chunk(platform: str, minibatch_bytes: int) -> int | None:
-    """Return the largest chunk whose private minibatches stay in the cache of a CPU; `None` for no limit."""
-    if platform != "cpu" or not minibatch_bytes:
-        return None
-    return 2 ** int(math.log2(max(1, _MINIBATCH_BYTES / minibatch_bytes)))
+def limit_training_chunk(minibatch_bytes: int, shards: int) -> int:
+    """Return the largest chunk that a CPU with this number of `shards` should train, given one minibatch's bytes."""
+    fitting = 2 ** int(math.log2(max(1, _MINIBATCH_BYTES / minibatch_bytes)))
+    # XLA hands parts of an operation to idle cores, which pays off only with several devices.
+    if fitting == 1 and shards >= available_cores():
+        return 1
+    return max(4, fitting)
 
 
 def estimate_sequential_saving(steps: list[float], chunk: int, parameters: int, batch_size: int) -> float:

@@ -254,7 +254,8 @@ def _describe_execution(experiment: Experiment) -> str:
     training = count_training_devices(experiment.resolved)
     models = []
     for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
-        chunk = find_training_chunk(experiment.population, group)
+        with jax.set_mesh(simulation.mesh):
+            chunk = find_training_chunk(experiment.population, group)
         strategy = execution_strategies.model_strategy(
             simulation, spec.model, min(group.size, training), chunk, 0, experiment.resolved.settings.convolution
         )

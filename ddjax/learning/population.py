@@ -17,7 +17,8 @@ from jax.ad_checkpoint import checkpoint_name
 from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
-from ddjax.backend.sharding import replicate_stacked
+from ddjax.backend.sharding import mesh_platform, replicate_stacked, shard_count
+from ddjax.backend.strategies import limit_training_chunk
 from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
@@ -182,7 +183,7 @@ class Population:
     uniform_start: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     sequential: bool = dataclasses.field(default=False, kw_only=True)
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
-    _max_chunk: int | None = dataclasses.field(default=None, kw_only=True, repr=False)  # limits only the training
+    _minibatch_bytes: int = dataclasses.field(default=0, kw_only=True, repr=False)  # if set, they limit a CPU's chunks
     # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
     _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
 
@@ -432,10 +433,12 @@ class Population:
 
 
 def find_training_chunk(population: Population, group: Group) -> int | None:
-    """Return how many devices of a group train at a time; predictions use `Group.chunk`."""
+    """Return how many devices of a group train at a time on the current mesh; predictions use `Group.chunk`."""
     if population.sequential:
         return 1
-    return group.chunk and min(group.chunk, population._max_chunk or group.chunk)
+    if not (group.chunk and population._minibatch_bytes and mesh_platform() == "cpu"):
+        return group.chunk
+    return min(group.chunk, limit_training_chunk(population._minibatch_bytes, shard_count()))
 
 
 class _DeviceTrainer(NamedTuple):

@@ -281,7 +281,8 @@ def _try_strategies(search: _Search) -> None:
         search.challenge(convolution="products")
 
     population = search.best.population
-    chunks = [find_training_chunk(population, group) or devices for group in population.groups]
+    with jax.set_mesh(simulation.mesh):
+        chunks = [find_training_chunk(population, group) or devices for group in population.groups]
     search.climb("device_chunk", min(devices, *chunks), 1, devices)
     if not convolutional:  # without a loop over chunks, a round can be faster than with any smaller chunk
         search.challenge(device_chunk=devices)

@@ -17,8 +17,6 @@ from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
-from ddjax.backend.sharding import mesh_platform
-from ddjax.backend.strategies import limit_training_chunk
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.deprecated.calls import read_own_signature
 from ddjax.errors import InputError
@@ -319,10 +317,9 @@ def build_population(
     receiver = _build_server_receiver(resolved, senders)
     members = tuple(build_group(group) for group in groups)
     sequential = custom.sequential and not settings.device_chunk
-    max_chunk = None
+    minibatch_bytes = 0
     if not (settings.device_chunk or distills):  # a larger chunk shares more of its work on the reference minibatch
-        example_bytes = math.prod(problem.x.shape[1:]) * problem.x.dtype.itemsize
-        max_chunk = limit_training_chunk(mesh_platform(), pooled * settings.batch_size * example_bytes)
+        minibatch_bytes = pooled * settings.batch_size * math.prod(problem.x.shape[1:]) * problem.x.dtype.itemsize
     population = Population(
         members,
         *phase,
@@ -330,7 +327,7 @@ def build_population(
         server_options=server,
         uniform_start=custom.uniform_start,
         sequential=sequential,
-        _max_chunk=max_chunk,
+        _minibatch_bytes=minibatch_bytes,
     )
     object.__setattr__(population, "_traced", compute_once(architectures, dict))
     return population

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from ddjax.backend import strategies
 from ddjax.experiments import build
 from ddjax.experiments.overview import describe_experiment
 
@@ -31,10 +32,17 @@ def test_devices_with_equally_many_steps_stay_vectorized(sizes, settings):
     assert not build_fedavg(sizes, **settings).population.sequential
 
 
-def test_large_minibatches_shrink_the_default_chunk_only_for_training():
-    settings = {"local_epochs": 0, "batch_size": 128}  # 51 kB
-    default = build_fedavg([100] * 32, **settings)
-    given = build_fedavg([100] * 32, **settings, device_chunk=4)
-    assert "trains 2 devices at a time" in "".join(describe_experiment(default))
-    assert "trains 4 devices at a time" in "".join(describe_experiment(given))
-    assert default.population.groups[0].chunk == 64
+@pytest.mark.parametrize(
+    ("settings", "cores", "words"),
+    [
+        ({"batch_size": 32}, 1, "8 devices"),  # 12.8 kB each
+        ({"batch_size": 256}, 1, "1 device"),
+        ({"batch_size": 256}, 2, "4 devices"),
+        ({"batch_size": 256, "device_chunk": 16}, 1, "16 devices"),
+    ],
+)
+def test_large_minibatches_shrink_the_default_chunk_only_for_training(monkeypatch, settings, cores, words):
+    monkeypatch.setattr(strategies, "available_cores", lambda: cores)
+    experiment = build_fedavg([100] * 32, local_epochs=0, **settings)
+    assert f"trains {words} at a time" in "".join(describe_experiment(experiment))
+    assert experiment.population.groups[0].chunk >= 16
