@@ -5,7 +5,6 @@ import dataclasses
 import gc
 import re
 import shlex
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -106,33 +105,6 @@ class _AutotuneAdvice(Callback):
                 f"\n  note       about {format_duration(seconds)} of training remain; --autotune may find a faster "
                 f"execution strategy{resumed}"
             )
-
-
-class _FigureWriter(Callback):
-    """Draw the figures of a run; a command imports Matplotlib and draws the partition while it trains."""
-
-    def __init__(self, folder: RunFolder, caller: Caller):
-        self._folder = folder
-        self._caller = caller
-        self._early: threading.Thread | None = None
-
-    def on_start(self, run: RunState) -> None:
-        # Matplotlib's settings are global, and a user's program may draw figures of its own.
-        if self._caller.own_process and host.available_cores() > 1:
-            self._early = threading.Thread(target=_draw, args=(self._folder, self._caller.warn, ["partition"]))
-            self._early.start()
-
-    def finish(self) -> None:
-        """Draw the remaining figures, after all results are written."""
-        kinds = ["learning_curves", "network"]
-        if self._early:
-            self._early.join()
-        else:
-            kinds.append("partition")
-        kinds += [kind for kind in ("confusion", "timeline") if (self._folder.path / f"{kind}.csv").exists()]
-        if (self._folder.path / "metrics.csv").exists():
-            gc.collect()  # figures need less memory than the data, which reference cycles would keep
-            _draw(self._folder, self._caller.warn, kinds)
 
 
 def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: Caller, clock: Clock) -> TrainingEnd:
@@ -281,17 +253,14 @@ def _train(
     scalars = Scalars(writes.path / "tensorboard" if writes and settings.tensorboard else None, settings.values())
     saver = Checkpointer(folder) if folder else None
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
-    figures = _FigureWriter(writes, caller) if writes else None
-    if figures:
-        stored.append(figures)
     observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn), *stored, *callbacks]
     run = Run(experiment, observers, resume, earlier_rows, folder=path)
     try:
         summary = _run_to_end(run, saver, caller.interrupted)
     finally:
         del experiment, resume, run
-        if figures:
-            figures.finish()
+        if writes and (writes.path / "metrics.csv").exists():
+            _draw(writes, caller.warn)
         scalars.close(writes.path.glob("*.png") if writes else ())
     seconds = clock.seconds()
     if summary and folder:
@@ -332,22 +301,23 @@ def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, s
     return sharding.make_device_mesh(jax.devices()[:count]), note
 
 
-def _draw(folder: RunFolder, warn: Callable[[str], None], kinds: Sequence[str]) -> None:
-    """Draw these kinds of figures; a figure that cannot be drawn only causes a warning."""
-    for kind in kinds:
-        figure = folder.path / f"{kind}.png"
-        flag = "" if kind == "learning_curves" else f"--{kind} "
+def _draw(folder: RunFolder, warn: Callable[[str], None]) -> None:
+    """Draw the figures after all results are written; a figure that cannot be drawn only causes a warning."""
+    gc.collect()  # figures need less memory than the data, which reference cycles would keep
+    flags = {"learning_curves.png": "", "network.png": "--network ", "partition.png": "--partition "}
+    flags |= {
+        f"{name}.png": f"--{name} " for name in ("confusion", "timeline") if (folder.path / f"{name}.csv").exists()
+    }
+    for name, flag in flags.items():
+        figure = folder.path / name
         try:
             from ddjax.experiments.figures import run_figures  # slow to import
 
             if flag:
-                getattr(run_figures, f"plot_{kind}")(figure, folder.path)
+                getattr(run_figures, f"plot_{figure.stem}")(figure, folder.path)
             else:
                 run_figures.plot(figure, [folder.path])
         except Exception as error:  # Matplotlib and its dependencies raise many kinds of errors
             reason = f"{type(error).__name__}: {error}"[:300]
             line = f"{command_invocation('plots')} {flag}{shlex.quote(str(figure))} {shlex.quote(str(folder.path))}"
-            warn(
-                f"{figure.name} could not be drawn ({reason}); all numbers are in {str(folder.path)!r}, and {line} "
-                "draws it"
-            )
+            warn(f"{name} could not be drawn ({reason}); all numbers are in {str(folder.path)!r}, and {line} draws it")

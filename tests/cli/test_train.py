@@ -11,7 +11,6 @@ import pytest
 from testlib.commands import FAST, call, files, rows, settings, summary, sweep
 from testlib.released_files import remove_checksums
 
-from ddjax.backend import host
 from ddjax.cli import train
 from ddjax.errors import InputError
 from ddjax.experiments import build
@@ -441,15 +440,6 @@ def test_a_diverging_run_keeps_what_was_written_and_exits_with_3(tmp_path, capsy
     tables = {"config.json", "metrics.csv", "devices.csv", "partition.csv"}
     drawn = {"learning_curves.png", "network.png", "partition.png"}
     assert {path.name for path in out.iterdir()} == tables | drawn
-
-
-@pytest.mark.usefixtures("pictures")
-def test_the_partition_that_is_drawn_during_training_equals_the_one_drawn_later(tmp_path, monkeypatch):
-    monkeypatch.setattr(host, "available_cores", lambda: 2)
-    out = tmp_path / "run"
-    assert call(*FAST, f"--output_dir={out}") == 0
-    run_figures.plot_partition(tmp_path / "later.png", out)
-    assert (out / "partition.png").read_bytes() == (tmp_path / "later.png").read_bytes()
 
 
 def test_help_shows_sections_and_defaults(capsys):

@@ -34,14 +34,9 @@ def stopping_add(folder, row, devices):
     stop(str(row["round"]))
 
 
-def draw_if_unfinished(folder, warn, kinds):
-    if kinds != ["partition"] and not (folder.path / "summary.json").exists():
-        draw(folder, warn, kinds)
-
-
 if hasattr(signal, "SIGHUP"):
     signal.signal(signal.SIGHUP, signal.SIG_IGN if "UNDER_NOHUP" in os.environ else signal.SIG_DFL)
-training._draw = draw_if_unfinished
+training._draw = lambda folder, warn: None if (folder.path / "summary.json").exists() else draw(folder, warn)
 training.build_experiment, RunFolder.add = stopping_build, stopping_add
 progress._SAY_EVERY = float("inf")
 sys.argv[0] = "train.py"
