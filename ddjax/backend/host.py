@@ -18,7 +18,10 @@ from ddjax.errors import InputError, warn_user
 _PROCESS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
 _CPUS = Path("/proc/cpuinfo")
-_TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD = -1, -2, -3  # options of mallopt(3), whose values are bytes
+# Options of mallopt(3), whose values are bytes.
+_TRIM_THRESHOLD = -1
+_TOP_PAD = -2
+_MMAP_THRESHOLD = -3
 
 
 def read_xla_flags() -> str:
@@ -116,8 +119,9 @@ def keep_freed_memory() -> None:
 
     Otherwise, the operating system keeps clearing new pages, which takes a fifth of a short run with `cnn`.
     """
-    for option, size in ((_TRIM_THRESHOLD, 2**31 - 1), (_TOP_PAD, 2**26), (_MMAP_THRESHOLD, 2**31 - 1)):
-        _call_glibc("mallopt", option, size)
+    _call_glibc("mallopt", _TRIM_THRESHOLD, 2**31 - 1)
+    _call_glibc("mallopt", _TOP_PAD, 2**26)
+    _call_glibc("mallopt", _MMAP_THRESHOLD, 2**31 - 1)
 
 
 def release_freed_memory() -> None:

@@ -488,7 +488,8 @@ class _DeviceTrainer(NamedTuple):
         # The schedule follows the round, so that devices that have taken fewer steps do not fall behind in it.
         first_step = round * self.most_steps
         device = device._replace(optimizer=set_schedule_count(device.optimizer, first_step))
-        steps = divisor = self.population.steps_per_round(part.size)
+        steps = self.population.steps_per_round(part.size)
+        divisor = steps
         if part.active is not None:
             divisor = jnp.maximum(steps, 1)
             steps = jnp.where(part.active, steps, 0)
@@ -533,7 +534,9 @@ class _DeviceTrainer(NamedTuple):
         number: jax.Array,
     ) -> tuple[_StepCarry, tuple]:
         """Take the step with this `number` in the round; return the new carry, and the metrics to be summed."""
-        learner, term, device = self.learner, self.term, carry.device
+        learner = self.learner
+        term = self.term
+        device = carry.device
         key, batch = load_batch(number)
         count = first_step + number
         public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
