@@ -26,6 +26,7 @@ from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
 from ddjax.cli.sweep_progress import Display
 from ddjax.commands import command_invocation, current_command_line, message_prefix
+from ddjax.errors import InputError
 from ddjax.experiments.stopwatch import process_age
 from ddjax.phrases import format_count
 from ddjax.reports.comparison import ABOUT_BOLD, compare_runs
@@ -71,17 +72,27 @@ class _Console(Reporter):
             self.warn(f"{reasons}; {path}/failures.csv says why")
 
     def show_results(self, folder: Path) -> None:
-        with contextlib.suppress(Exception):  # the results are stored, and `ddjax report` says what is wrong
-            rows = pd.read_parquet(folder / "results.parquet")  # complete even in the partial copy of a URL
-            if len(rows) > _MOST_ROWS:
-                return
-            results = read_results([attach_record(rows, read_record(read_plan(folder)))])
-            comparison = compare_runs(results, find_curves(results))
-            width, height = shutil.get_terminal_size(fallback=(120, 40))
-            caption = textwrap.wrap(comparison.caption.replace(f" {ABOUT_BOLD}", ""), width)
-            lines = ["", *comparison.texts.to_string(index_names=False).splitlines(), "", *caption]
-            if len(lines) < height and max(map(len, lines)) <= width:
-                self.say("\n".join(lines))
+        width, height = shutil.get_terminal_size(fallback=(120, 40))
+        try:
+            lines = _format_main_table(folder, width)
+        except (InputError, FileNotFoundError):  # no run has finished, or the runs share no score
+            return
+        except Exception as error:  # the results are stored, so the sweep has succeeded
+            self.warn(f"the table of results could not be made ({type(error).__name__}: {error})")
+            return
+        if lines and len(lines) < height and max(map(len, lines)) <= width:
+            self.say("\n".join(lines))
+
+
+def _format_main_table(folder: Path, width: int) -> list[str]:
+    """Return the lines of a sweep's main table and its caption; none if making them would take long."""
+    rows = pd.read_parquet(folder / "results.parquet")  # complete even in the partial copy of a URL
+    if len(rows) > _MOST_ROWS:
+        return []
+    results = read_results([attach_record(rows, read_record(read_plan(folder)))])
+    comparison = compare_runs(results, find_curves(results))
+    caption = textwrap.wrap(comparison.caption.replace(f" {ABOUT_BOLD}", ""), width)
+    return ["", *comparison.texts.to_string(index_names=False).splitlines(), "", *caption]
 
 
 select = functools.partial(course.select, context=Context(_Console()))

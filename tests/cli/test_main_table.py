@@ -53,10 +53,15 @@ def test_a_table_that_does_not_fit_the_screen_is_left_out(folder, capsys, monkey
     assert not print_ending(capsys, f"--output_dir={folder}")
 
 
-@pytest.mark.parametrize(("name", "value"), [("_MOST_ROWS", 11), ("compare_runs", lambda *arguments: 1 / 0)])
-def test_a_sweep_succeeds_without_a_table_that_is_slow_or_fails(folder, capsys, monkeypatch, name, value):
-    monkeypatch.setattr(sweep, name, value)
+def test_a_table_that_would_be_slow_is_left_out(folder, capsys, monkeypatch):
+    monkeypatch.setattr(sweep, "_MOST_ROWS", 11)
     assert not print_ending(capsys, f"--output_dir={folder}")
+
+
+def test_a_sweep_succeeds_and_warns_if_its_table_fails(folder, capsys, monkeypatch):
+    monkeypatch.setattr(sweep, "compare_runs", lambda *arguments: 1 / 0)
+    assert call(*FLAGS, f"--output_dir={folder}") == 0
+    assert "the table of results could not be made (ZeroDivisionError" in capsys.readouterr().err
 
 
 @pytest.mark.slow
