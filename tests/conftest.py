@@ -128,7 +128,7 @@ def _restore_single_precision():
     jax.config.update("jax_enable_x64", False)
 
 
-_draw, training._draw = training._draw, lambda folder, warn: None  # drawing takes a third of a short run
+_draw, training._draw = training._draw, lambda folder, caller: None  # drawing takes a third of a short run
 
 
 @pytest.fixture(scope="session")

@@ -87,6 +87,12 @@ def set_interrupt_message(text: str) -> None:
     _state.hint = text
 
 
+def ignore_signals() -> None:
+    """Let this process ignore the signals that ask a command to end."""
+    for number in _NUMBERS:
+        signal.signal(number, signal.SIG_IGN)
+
+
 def describe_signal(number: int) -> str:
     """Return a text such as `interrupted (SIGTERM)` for the signal `number`."""
     return f"interrupted ({signal.Signals(number).name})"

@@ -65,12 +65,14 @@ class Caller(NamedTuple):
       own_process: true if a ddjax command started the run, and false if a user's program did. A command always writes
         an output folder, and may set JAX's floating-point precision for the whole process. A user's program writes a
         folder only if `output_dir` is set.
+      draw_in_parallel: function that calls drawing functions in other processes; if it returns false, the run draws.
     """
 
     say: Callable[[str], None] = lambda text: None
     warn: Callable[[str], None] = warn_user
     interrupted: Callable[[], bool] = lambda: False
     own_process: bool = False
+    draw_in_parallel: Callable[[Sequence[Callable[[], None]]], bool] = lambda tasks: False
 
 
 class TrainingEnd(NamedTuple):
@@ -260,7 +262,7 @@ def _train(
     finally:
         del experiment, resume, run
         if writes and (writes.path / "metrics.csv").exists():
-            _draw(writes, caller.warn)
+            _draw(writes, caller)
         scalars.close(writes.path.glob("*.png") if writes else ())
     seconds = clock.seconds()
     if summary and folder:
@@ -301,23 +303,30 @@ def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, s
     return sharding.make_device_mesh(jax.devices()[:count]), note
 
 
-def _draw(folder: RunFolder, warn: Callable[[str], None]) -> None:
+def _draw(folder: RunFolder, caller: Caller) -> None:
     """Draw the figures after all results are written; a figure that cannot be drawn only causes a warning."""
     gc.collect()  # figures need less memory than the data, which reference cycles would keep
-    flags = {"learning_curves.png": "", "network.png": "--network ", "partition.png": "--partition "}
-    flags |= {
-        f"{name}.png": f"--{name} " for name in ("confusion", "timeline") if (folder.path / f"{name}.csv").exists()
-    }
-    for name, flag in flags.items():
-        figure = folder.path / name
+    names = ["learning_curves", "network", "partition"]
+    names += [name for name in ("confusion", "timeline") if (folder.path / f"{name}.csv").exists()]
+    figures = [folder.path / f"{name}.png" for name in names]
+    if caller.draw_in_parallel([partial(_draw_figure, figure) for figure in figures]):
+        return
+    for figure in figures:
         try:
-            from ddjax.experiments.figures import run_figures  # slow to import
-
-            if flag:
-                getattr(run_figures, f"plot_{figure.stem}")(figure, folder.path)
-            else:
-                run_figures.plot(figure, [folder.path])
+            _draw_figure(figure)
         except Exception as error:  # Matplotlib and its dependencies raise many kinds of errors
             reason = f"{type(error).__name__}: {error}"[:300]
+            flag = "" if figure.stem == "learning_curves" else f"--{figure.stem} "
             line = f"{command_invocation('plots')} {flag}{shlex.quote(str(figure))} {shlex.quote(str(folder.path))}"
-            warn(f"{name} could not be drawn ({reason}); all numbers are in {str(folder.path)!r}, and {line} draws it")
+            remedy = f"all numbers are in {str(folder.path)!r}, and {line} draws it"
+            caller.warn(f"{figure.name} could not be drawn ({reason}); {remedy}")
+
+
+def _draw_figure(figure: Path) -> None:
+    """Draw the figure of this name from the tables in its folder."""
+    from ddjax.experiments.figures import run_figures  # slow to import
+
+    if figure.stem == "learning_curves":
+        run_figures.plot(figure, [figure.parent])
+    else:
+        getattr(run_figures, f"plot_{figure.stem}")(figure, figure.parent)

@@ -36,7 +36,7 @@ def stopping_add(folder, row, devices):
 
 if hasattr(signal, "SIGHUP"):
     signal.signal(signal.SIGHUP, signal.SIG_IGN if "UNDER_NOHUP" in os.environ else signal.SIG_DFL)
-training._draw = lambda folder, warn: None if (folder.path / "summary.json").exists() else draw(folder, warn)
+training._draw = lambda folder, caller: None if (folder.path / "summary.json").exists() else draw(folder, caller)
 training.build_experiment, RunFolder.add = stopping_build, stopping_add
 progress._SAY_EVERY = float("inf")
 sys.argv[0] = "train.py"
