@@ -1,7 +1,8 @@
-"""A second process for `ddjax train`, which loads Matplotlib while the run compiles, and later draws its figures."""
+"""A child of `ddjax train`, which loads Matplotlib while the run compiles, and later forks a process per figure."""
 
 import contextlib
 import importlib
+import io
 import multiprocessing
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -11,62 +12,68 @@ from multiprocessing.connection import Connection
 from ddjax.backend import host, unstable
 from ddjax.cli import signals
 
-_PATIENCE = 120  # seconds to wait for the figures
+_TIMEOUT_SECONDS = 120
 
 
 @contextlib.contextmanager
 def start_drawing_process() -> Iterator[Callable[[Sequence[Callable[[], None]]], bool]]:
-    """Yield a function that calls picklable drawing functions in parallel, and says whether all of them succeeded."""
-    if not _can_fork():
+    """Yield a function that runs picklable drawing tasks in parallel; it can be called once.
+
+    The function returns false if there is no such process, or if a task fails or warns. The caller must then run the
+    tasks itself, so that each problem is reported once.
+    """
+    if not _should_fork():
         yield lambda tasks: False
         return
-    here, there = multiprocessing.Pipe()
-    process = multiprocessing.get_context("fork").Process(target=_serve, args=(there, here))
-    with there, contextlib.suppress(OSError):  # the system may limit memory or the number of processes
+    parent_end, child_end = multiprocessing.Pipe()
+    process = multiprocessing.get_context("fork").Process(target=_serve, args=(child_end, parent_end))
+    with child_end, contextlib.suppress(OSError):  # the system may limit memory or the number of processes
         process.start()
     try:
-        yield partial(_submit, here)
+        yield partial(_submit_and_wait, parent_end)
     finally:
-        here.close()
+        parent_end.close()
         if process.is_alive():
             process.kill()
             process.join()
 
 
-def _can_fork() -> bool:
-    """Say whether a fork is safe, which it is not on macOS or beside JAX's threads, and would have a core."""
-    is_jax_running = unstable.backends_are_initialized.find()
-    if sys.platform != "linux" or is_jax_running is None or multiprocessing.current_process().daemon:
+def _should_fork() -> bool:
+    """Return whether to fork: only on Linux, with a second core, and before JAX has started its threads."""
+    if sys.platform != "linux" or host.available_cores() == 1:
         return False
-    return host.available_cores() > 1 and not is_jax_running()
+    if multiprocessing.current_process().daemon:  # a worker of a pool must not have children
+        return False
+    backends_are_initialized = unstable.backends_are_initialized.find()
+    return backends_are_initialized is not None and not backends_are_initialized()
 
 
-def _submit(connection: Connection, tasks: Sequence[Callable[[], None]]) -> bool:
+def _submit_and_wait(parent_end: Connection, tasks: Sequence[Callable[[], None]]) -> bool:
     try:
-        connection.send(tasks)
-        return connection.poll(_PATIENCE) and connection.recv()
-    except (OSError, EOFError):  # the process has ended
+        parent_end.send(tasks)
+        return parent_end.poll(_TIMEOUT_SECONDS) and parent_end.recv()
+    except (OSError, EOFError):  # the child has ended
         return False
 
 
-def _serve(connection: Connection, parents_end: Connection) -> None:
-    """Wait for drawing functions, and fork a process for each."""
+def _serve(child_end: Connection, parent_end: Connection) -> None:
+    """Wait for tasks, fork a process for each, and answer whether all of them succeeded."""
     signals.ignore_signals()  # an interrupted run gets its figures, too
-    parents_end.close()  # so that the wait ends if the run is killed
-    with contextlib.suppress(Exception):  # the run then draws by itself, and reports the error
-        importlib.import_module("ddjax.experiments.figures.run_figures")
-        context = multiprocessing.get_context("fork")
-        processes = [context.Process(target=_exit_on_error, args=(task,)) for task in connection.recv()]
-        for process in processes:
-            process.start()
-        for process in processes:
-            process.join()
-        connection.send(all(process.exitcode == 0 for process in processes))
+    parent_end.close()  # so that the wait ends if the run is killed
+    sys.stderr = io.StringIO()  # only the run reports problems
+    importlib.import_module("ddjax.experiments.figures.run_figures")
+    context = multiprocessing.get_context("fork")
+    processes = [context.Process(target=_run_task, args=(task,)) for task in child_end.recv()]
+    for process in processes:
+        process.start()
+    for process in processes:
+        process.join()
+    child_end.send(all(process.exitcode == 0 for process in processes))
 
 
-def _exit_on_error(task: Callable[[], None]) -> None:
-    """Call a function, and end the process without a traceback if it fails."""
-    try:
+def _run_task(task: Callable[[], None]) -> None:
+    """Run a task, and give this process the exit code 1 if the task warns."""
+    with contextlib.redirect_stderr(io.StringIO()) as messages:
         task()
-    except Exception:
+    if messages.getvalue():
         sys.exit(1)

@@ -11,7 +11,7 @@ from ddjax.experiments.figures import run_figures
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="ddjax forks only on Linux")]
 
 TWO_CORES = """
-import os, signal, sys
+import logging, os, signal, sys
 from functools import partial
 from pathlib import Path
 from ddjax.backend import host, unstable
@@ -56,10 +56,12 @@ with start_drawing_process() as draw:
     print(draw([partial(signal.raise_signal, signal.SIGTERM), Path("first").touch]))
 with start_drawing_process() as draw:
     print(draw([partial(divmod, 1, 0), Path("second").touch]), flush=True)
+with start_drawing_process() as draw:
+    print(draw([partial(logging.getLogger("figures").warning, "no font")]), flush=True)
 with start_drawing_process():
     signal.raise_signal(signal.SIGKILL)
 """)
-    assert outcome == (-signal.SIGKILL, "True\nFalse\n", "")
+    assert outcome == (-signal.SIGKILL, "True\nFalse\nFalse\n", "")
     assert sorted(path.name for path in tmp_path.iterdir()) == ["first", "second"]
 
 
