@@ -1,10 +1,11 @@
-"""The process in which `ddjax train` draws. It can be forked only before JAX starts, so each test starts Python."""
+"""The process in which `ddjax train` draws. It can be forked only before JAX starts, so its tests start Python."""
 
 import signal
 import sys
 
 import pytest
 
+from ddjax.backend import host
 from ddjax.cli.drawing_process import start_drawing_process
 from ddjax.experiments.figures import run_figures
 
@@ -46,7 +47,8 @@ sys.exit(train.main(["train", "--devices=4", "--rounds=4", "--models=linear", "-
     assert [line for line in out.splitlines() if line.startswith("JAX runs")] == ["JAX runs: False"] * 4
     run_figures.plot(tmp_path / "learning_curves.png", [tmp_path / "a"])
     run_figures.plot_network(tmp_path / "network.png", tmp_path / "a")
-    for name in "learning_curves.png", "network.png":
+    run_figures.plot_partition(tmp_path / "partition.png", tmp_path / "a")
+    for name in "learning_curves.png", "network.png", "partition.png":
         assert (tmp_path / name).read_bytes() == (tmp_path / "a" / name).read_bytes()
 
 
@@ -66,7 +68,8 @@ with start_drawing_process():
 
 
 @pytest.mark.usefixtures("problem")  # which starts JAX
-def test_nothing_is_forked_beside_jax(tmp_path):
+def test_nothing_is_forked_beside_jax(tmp_path, monkeypatch):
+    monkeypatch.setattr(host, "available_cores", lambda: 2)
     with start_drawing_process() as draw:
         assert not draw([(tmp_path / "drawn").touch])
     assert not (tmp_path / "drawn").exists()
