@@ -29,8 +29,12 @@ SPEAKERS = ("ann", "bob", "eve")
 
 
 def png(array):
+    """A file with a palette, which holds all colours of so small an image."""
+    colours, indices = np.unique(array.reshape(-1, 3), axis=0, return_inverse=True)
+    image = Image.fromarray(indices.reshape(array.shape[:2]).astype(np.uint8))
+    image.putpalette(colours.tobytes())
     file = io.BytesIO()
-    Image.fromarray(array).quantize().save(file, "png")  # a palette, which holds all colours of so small an image
+    image.save(file, "png")
     file.seek(0)
     return file
 
