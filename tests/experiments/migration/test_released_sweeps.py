@@ -36,7 +36,9 @@ def grown(request, tmp_path_factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb", "66b13f7c"])
+@pytest.mark.parametrize(
+    "commit", ["0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb", "66b13f7c", "1de73b06"]
+)
 def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -53,6 +53,7 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         *(("535a9e15", name, name) for name in ("distillation", "tracking", "neighbors", "recommended")),
         *(("535a9e15", name, name) for name in ("asynchronous", "choco", "distillation_choco")),
         ("66b13f7c", "distillation", "distillation"),
+        ("1de73b06", "distillation", "distillation"),
     ],
 )
 def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):

@@ -1,0 +1,70 @@
+"""What commit 1de73b06 stored with mixers and compressors as objects, and with rules that gather, continues."""
+
+import json
+import runpy
+
+import numpy as np
+import pandas as pd
+import pytest
+from testlib.released_files import copied, unpacked
+
+import ddjax
+from ddjax.experiments.migration import code_digests
+from ddjax.experiments.options.identity import identify
+
+pytestmark = pytest.mark.usefixtures("sketched")
+COMMIT = "1de73b06"
+SMALL = {"dataset": "iris.csv", "target_column": "species", "devices": 4, "models": "linear", "eval_every": 10}
+SMALL |= {"host_devices": 1, "reference_size": 24, "verbose": False}
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(scope="module")
+def objects():
+    return runpy.run_path(str(unpacked(COMMIT) / "objects.py"), run_name="objects")
+
+
+def compare_with_twin(table, name):
+    twin = pd.read_csv(unpacked(COMMIT) / f"undisturbed/{name}.csv")
+    np.testing.assert_allclose(table["loss"], twin["loss"], rtol=1e-3)
+    assert table["bytes_sent_total"].tolist() == twin["bytes_sent_total"].tolist()
+    return twin
+
+
+def test_built_in_mixers_and_compressors_keep_the_hashes_that_name_stored_runs(objects):
+    earlier = code_digests.fingerprint_code, code_digests.fingerprint_configuration, code_digests.fingerprint_contents
+    hashes = {
+        name: [identify(value).digest, *(fingerprint(value) for fingerprint in earlier)]
+        for name, value in objects["LIBRARY"].items()
+    }
+    assert hashes == json.loads((unpacked(COMMIT) / "digests.json").read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["mixer_object", "server_object", "tree_object", "compressor_object"])
+def test_an_interrupted_run_continues_with_its_objects(tmp_path, objects, name):
+    folder = copied(COMMIT, f"train/{name}", tmp_path)
+    run = ddjax.train(**SMALL | objects["RUNS"][name], output_dir=folder, resume=True)
+    compare_with_twin(run.metrics, name)
+
+
+@pytest.mark.slow
+def test_a_rule_that_gathers_continues_with_its_parameter(tmp_path):
+    folder = copied(COMMIT, "train/gathers", tmp_path)
+    run = ddjax.train(include="gathers.py", output_dir=folder, resume=True, rounds=40, verbose=False)
+    compare_with_twin(run.metrics, "gathers")
+
+
+@pytest.mark.slow
+def test_a_half_finished_sweep_keeps_its_names_and_its_checkpoint(tmp_path, objects):
+    grid = [objects["RUNS"]["mixer_object"], objects["RUNS"]["compressor_object"]]
+    grid.append({"algorithm": "ds_fl", "temperature": [1, 4]})
+    settings = SMALL | {"reference_batch_size": 8, "rounds": 20, "seeds": 2, "runs_at_once": 1, "grid": grid}
+    rows = []
+    table = ddjax.sweep(**settings, output_dir=copied(COMMIT, "sweeps/objects", tmp_path), callbacks=[rows.append])
+    assert sum(row["round"] == 0 for row in rows) == 6
+    assert table["cell"].tolist() == compare_with_twin(table, "sweeps/objects")["cell"].tolist()
