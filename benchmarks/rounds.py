@@ -3,6 +3,7 @@
 In a round, ten devices each take ten steps with an MLP on minibatches of 32 random inputs of the size 784.
 """
 
+import itertools
 import statistics
 import time
 from collections.abc import Iterator
@@ -52,3 +53,8 @@ if __name__ == "__main__":
     for model, devices in ("linear", 256), ("mlp_32", 64), ("mlp", 32):
         paper = {"models": model, "reference_dataset": "", "reference_size": 256, "local_steps": 1, "batch_size": 16}
         compare(devices, 50, {"constant": paper | {"distillation_weight": 3.0}, "limited": paper})
+    for algorithm, devices in itertools.product(("fedavg", "tree_dsgd"), (16, 256)):
+        common = {"algorithm": algorithm, "models": "mlp_128", "topology": "random_regular:4", "batch_size": 16}
+        if algorithm == "fedavg":
+            del common["topology"]
+        compare(devices, 200, {spec: common | {"compressor": spec} for spec in ("sign", "low_rank:2:3")})

@@ -181,7 +181,10 @@ class Entry:
 
 @dataclasses.dataclass(frozen=True)
 class TitledEntry(Entry):
-    """Component with a `title` for legends, in which `{}` stands for each argument, as in `random {}-regular`."""
+    """Component with a `title` for legends, in which `{}` stands for each argument, as in `random {}-regular`.
+
+    A part in square brackets appears only if all optional arguments are given.
+    """
 
     title: str = dataclasses.field(default="", kw_only=True)
 
@@ -599,7 +602,7 @@ class Registry(Generic[E]):
         values = []
         for argument, field in zip(kinds, fields, strict=False):
             try:
-                values.append(argument.parse(field))
+                values.append(field if argument.parse is str else argument.parse(field))  # it may be a `BoundSpec`
             except ValueError as error:
                 raise InputError(
                     f"{self.kind} {spec!r}: {argument.name} {error}, got {field!r}; expected {entry.usage!r}"

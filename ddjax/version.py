@@ -3,4 +3,4 @@
 __version__ = "0.11.0.dev0"
 
 # Revision of the computations, which `config.json` records. It grows with each release that corrects results.
-REVISION = 10
+REVISION = 11

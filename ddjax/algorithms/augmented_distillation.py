@@ -9,7 +9,7 @@ import optax
 
 from ddjax.algorithms.parameter_exchange import merge_traffic, parameter_exchange
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_few_bits
+from ddjax.algorithms.weaknesses import get_mixer, warn_of_few_bits, warn_of_fixed_compression
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, round_keys
 from ddjax.learning.polyak import limit_weight
@@ -181,7 +181,7 @@ def _warn_of_few_bits(run: Any) -> str:
     settings = run.resolved.settings
     if settings.distillation_weight > 2:  # noise that a model cannot fit adds to the loss, and so lifts Polyak's limit
         return warn_of_few_bits(run, 8, ", or --distillation_weight=2")
-    return warn_of_few_bits(run, 4 if settings.mixing == "tree" else 1)
+    return warn_of_few_bits(run, 4 if "relayed" in get_mixer(run).traits else 1)
 
 
 ALGORITHMS.add(
@@ -206,6 +206,6 @@ ALGORITHMS.add(
         traits={"new_inputs", "teaches_first"},
         title="Augmented distillation",
         recommended={"optimizer": "adam", "learning_rate": 0.0015, "distillation_weight": 5.0, "mixing": "tree"},
-        warnings=(_warn_of_few_bits,),
+        warnings=(_warn_of_few_bits, warn_of_fixed_compression),
     )
 )

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.registry import ALGORITHMS, MIXING, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_few_bits
+from ddjax.algorithms.weaknesses import warn_of_few_bits, warn_of_fixed_compression
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population, round_keys
 from ddjax.learning.augmentation import augment_reference
@@ -377,6 +377,7 @@ ALGORITHMS.add(
         warnings=(
             _warn_of_adam,
             partial(warn_of_few_bits, bits=4, alternative=", or --mixing=choco for linear models"),
+            warn_of_fixed_compression,
         ),
     )
 )

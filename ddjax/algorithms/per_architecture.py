@@ -62,9 +62,10 @@ def average_per_architecture(
     ) -> tuple[list, list]:
         """Return what receivers decode of the stacked `values`, given the `previous` ones, and the new residuals."""
         assert compressor
-        shared = compressor._replace(compress=lambda _, x: compressor.compress(turn.keys.mix, x))
         changes = zip(optax.tree.sub(values, previous), residuals, strict=True)
-        pairs = [compress_with_error_feedback(shared, turn.keys.mix, *change) for change in changes]
+        pairs = [
+            compress_with_error_feedback(compressor, turn.keys.mix, *change, shares_key=True) for change in changes
+        ]
         return optax.tree.add(previous, [sent for sent, _ in pairs]), [residual for _, residual in pairs]
 
     def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:

@@ -7,11 +7,25 @@ import jax
 
 from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.learning.projection import is_linear_in_parameters
-from ddjax.mixing.compression import COMPRESSORS, get_variance, has_trait, round_to_bits
+from ddjax.mixing.average import weighted_average
+from ddjax.mixing.compression import COMPRESSORS, Compressor, get_variance, is_entrywise, round_to_bits
+from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
+from ddjax.types import Mixer
 
 _MIN_DRAWS = 20
 MANY_CLASSES = 50
+
+
+def get_mixer(run: Any) -> Mixer:
+    """Return the mixer that the run has given to its algorithm; without one, the devices simply average."""
+    return run.algorithm.extras["_mixers"].get(run.resolved.entry.mixes) or weighted_average()
+
+
+def _find_compressor(run: Any) -> Compressor | None:
+    """Return the compressor of the run's predictions, which may be a part of a mixer that the user has passed."""
+    spec = run.resolved.settings.compressor
+    return find_compressor(get_mixer(run)) or (COMPRESSORS.parse(spec).build() if spec else None)
 
 
 def count_local_steps(run: Any) -> tuple[int, int]:
@@ -50,8 +64,7 @@ def warn_of_rare_draws(run: Any) -> str:
     if outline and outline(run.problem).predicts_first:
         return ""
     remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
-    takes_any_rule = settings.mixing == "average" and run.problem.known is None and not settings.message_delay
-    if "consensus" in used and takes_any_rule:
+    if "consensus" in used and run.problem.known is None and _takes_any_rule(get_mixer(run)):
         if settings.augment or find_rule("fresh_tracking").can_oscillate(run.topology):
             remedy += ", or use --consensus=neighbors, which stores no targets"
         else:
@@ -60,6 +73,10 @@ def warn_of_rare_draws(run: Any) -> str:
         f"{settings.algorithm} draws each reference example fewer than {_MIN_DRAWS} times, so its distillation targets "
         f"lag far behind; {remedy}"
     )
+
+
+def _takes_any_rule(mixer: Mixer) -> bool:
+    return is_plain_mean(mixer) and "biased" not in mixer.traits
 
 
 def warn_of_oscillation(run: Any) -> str:
@@ -94,11 +111,11 @@ def warn_of_invalid_targets(run: Any) -> str:
 def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
     """Warn if the compressor loses more of the predictions than `bits:B` with the `bits` that the algorithm needs."""
     entry, settings, _ = run.resolved
-    if not settings.compressor or settings.mixing == "choco":
+    compressor = _find_compressor(run)
+    if not compressor or "copies" in get_mixer(run).traits:
         return ""
-    compressor = COMPRESSORS.parse(settings.compressor).build()
     shape = settings.reference_batch_size or len(run.problem.reference), run.population.outputs_count(run.problem)
-    if has_trait(compressor, "entrywise"):  # so that the usual compressors need no compilation
+    if is_entrywise(compressor):  # so that the usual compressors need no compilation
         is_weak = compressor.message_bytes(shape) < round_to_bits(bits).message_bytes(shape)
     elif entry.mixes == "soft_decisions" and not get_variance(compressor):
         is_weak = run.population.groups[0].learner.task.has_logits and erases_soft_decisions(compressor, shape)
@@ -106,9 +123,20 @@ def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
         is_weak = is_coarser(compressor, bits, shape)
     if not is_weak:
         return ""
+    cause = f"--compressor={settings.compressor}" if settings.compressor else "the compressor of its mixer"
     return (
-        f"{settings.algorithm} can lose many points of accuracy with --compressor={settings.compressor}; use "
-        f"--compressor=bits:{bits}{alternative}"
+        f"{settings.algorithm} can lose many points of accuracy with {cause}; use --compressor=bits:{bits}{alternative}"
+    )
+
+
+def warn_of_fixed_compression(run: Any) -> str:
+    """Warn if the mixer compresses predictions in a way that `adapt_compression` cannot change."""
+    mixer = get_mixer(run)
+    if "compressed" not in mixer.traits or find_compressor(mixer):
+        return ""
+    return (
+        f"{run.resolved.settings.algorithm} cannot adapt the compression within the mixer {mixer.name} to predictions, "
+        "so few bits can cost much accuracy; give a mixer without compression, and set --compressor"
     )
 
 
@@ -116,21 +144,22 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
     """Warn if the compressor is too coarse for the consensus rule and its mixer; see docs/communication.md."""
     settings = run.resolved.settings
     rule = find_rule(settings.consensus)
-    if not settings.compressor:
+    traits = get_mixer(run).traits
+    if not (compressor := _find_compressor(run)):
         return ""
     if not rule.sends_probabilities:  # then only an unbiased compressor can be judged
         sent = run.algorithm.extras["_rule_outline"](run.problem).arrays
         is_compensated = rule.state and not all(array.is_gathered for array in sent)
-        if not (is_compensated and get_variance(COMPRESSORS.parse(settings.compressor).build())):
+        if not (is_compensated and get_variance(compressor)):
             return ""
         return warn_of_few_bits(run, 4, f", or declare sends_probabilities=True if that holds for {rule.name}")
-    if settings.mixing == "tree":
+    if "relayed" in traits:
         return warn_of_few_bits(run, 4, ", or bits:2 with --mixing=server")
     if rule.tracks_mean:
         return warn_of_few_bits(run, 1)
     inputs = jax.ShapeDtypeStruct((2, *run.problem.reference.shape[1:]), run.problem.reference.dtype)
     bits = 1 if all(is_linear_in_parameters(group.learner, inputs) for group in run.population.groups) else 2
-    if not rule.state or settings.mixing == "server":
+    if not rule.state or "central" in traits:
         return warn_of_few_bits(run, bits)
     # On a graph, the estimates accumulate the errors.
     return warn_of_few_bits(run, bits + 1, ", or --consensus=fresh_tracking")

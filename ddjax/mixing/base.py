@@ -11,8 +11,9 @@ import jax.numpy as jnp
 from ddjax.backend import sharding
 from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
-from ddjax.mixing.compression import Compressor
-from ddjax.mixing.layers import record_layer
+from ddjax.mixing.compression import Compressor, get_variance
+from ddjax.mixing.layers import declare_layer
+from ddjax.mixing.per_layer import get_view, list_layer_shapes
 from ddjax.networks import NetworkRound
 from ddjax.stacked import fill_missing, flatten_stacked, stacked_bytes, unflatten_stacked, without_statistics
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
@@ -34,7 +35,7 @@ def mix_in_full_precision(mixer: Mixer) -> Mixer:
     precise = mixer._replace(mix=with_full_precision(mixer.mix))
     if restrict := mixer.among:
         precise = precise._replace(among=lambda members: mix_in_full_precision(restrict(members)))
-    return record_layer(precise, "precision", mix_in_full_precision, mixer)
+    return declare_layer(precise, "precision", mix_in_full_precision, mixer)
 
 
 def one_message_per_link(network: NetworkRound) -> Traffic:
@@ -59,14 +60,27 @@ def compressed_bytes(compressor: Compressor | None, x: PyTree) -> int:
     if not compressor:
         return stacked_bytes(x)
     statistics = stacked_bytes(x) - stacked_bytes(without_statistics(x))
-    return compressor.message_bytes(payload_shape(x)) + statistics
+    return sum(map(compressor.message_bytes, list_compressed_shapes(compressor, x))) + statistics
 
 
-def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTree:
-    """Compress the message of each device with a separate random key.
+def compute_variance(compressor: Compressor, x: PyTree) -> float | None:
+    """Return `ω` of an unbiased compressor for the values `x` `[N, …]`; `None` for any other compressor."""
+    if not (variance := get_variance(compressor)):
+        return None
+    return max(variance(math.prod(shape)) for shape in list_compressed_shapes(compressor, x))
 
-    If a message has several arrays, they are concatenated and compressed as one vector. Running statistics, as in
-    BatchNorm, are sent exactly, because a compression error can make a variance negative.
+
+def list_compressed_shapes(compressor: Compressor, x: PyTree) -> list[tuple[int, ...]]:
+    """Return the shapes of the arrays that a compressor gets from one device, given the values `x` of all devices."""
+    view = get_view(compressor)
+    return list_layer_shapes(view, without_statistics(x)) if view else [payload_shape(x)]
+
+
+def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree, *, shares_key: bool = False) -> PyTree:
+    """Compress the message of each device, with a separate random key unless it `shares_key`.
+
+    If a message has several arrays, they are concatenated and compressed as one vector, except with `per_layer`.
+    Running statistics, as in BatchNorm, are sent exactly, because a compression error can make a variance negative.
 
     Raises:
       InputError: the message holds only running statistics.
@@ -76,10 +90,15 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTr
     if not leaves:
         raise InputError("the messages hold only running statistics, which are never compressed; remove the compressor")
     devices = leaves[0].shape[0]
-    keys = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(devices))
+    if shares_key:
+        keys = jnp.broadcast_to(key, (devices, *key.shape))
+    else:
+        keys = jax.vmap(partial(jax.random.fold_in, key))(jnp.arange(devices))
     compress_all = jax.vmap(with_full_precision(compressor.compress))
 
     def compress(_: tuple, keys: jax.Array, lossy: PyTree) -> PyTree:
+        if get_view(compressor):
+            return _compress_layers(compress_all, list_compressed_shapes(compressor, lossy), keys, lossy)
         if len(leaves) == 1:
             return jax.tree.map(partial(compress_all, keys), lossy)
         return unflatten_stacked(compress_all(keys, flatten_stacked(lossy)), lossy)
@@ -91,12 +110,23 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree) -> PyTr
     return fill_missing(jax.lax.optimization_barrier(decoded), x)
 
 
+def _compress_layers(compress_all: Callable, shapes: list[tuple[int, ...]], keys: jax.Array, x: PyTree) -> PyTree:
+    """Apply `compress_all(keys, array)` to each array of `x` `[N, …]`, which it gets in its entry of `shapes`."""
+    leaves, structure = jax.tree.flatten(x)
+    decoded = []
+    for number, (leaf, shape) in enumerate(zip(leaves, shapes, strict=True)):
+        # The first array keeps the key, so `per_layer` leaves the result for a single array as it is.
+        layer_keys = jax.vmap(partial(jax.random.fold_in, data=number))(keys) if number else keys
+        decoded.append(compress_all(layer_keys, leaf.reshape(len(leaf), *shape)).reshape(leaf.shape))
+    return jax.tree.unflatten(structure, decoded)
+
+
 def compress_with_error_feedback(
-    compressor: Compressor, key: jax.Array, x: PyTree, lost: PyTree
+    compressor: Compressor, key: jax.Array, x: PyTree, lost: PyTree, *, shares_key: bool = False
 ) -> tuple[PyTree, PyTree]:
     """Compress `x` plus the residual `lost`, both `[N, …]`; return the decoded message and the new residual."""
     total = jax.tree.map(jnp.add, x, lost)
-    sent = compress_messages(compressor, key, total)
+    sent = compress_messages(compressor, key, total, shares_key=shares_key)
     return sent, jax.tree.map(jnp.subtract, total, sent)
 
 

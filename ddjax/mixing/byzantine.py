@@ -12,7 +12,7 @@ from optax.projections import projection_simplex
 
 from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.errors import InputError
-from ddjax.mixing.layers import record_layer
+from ddjax.mixing.layers import declare_layer
 from ddjax.networks import MixingMatrix, NetworkRound
 from ddjax.registry import Argument, Entry, Registry, number_in_range
 from ddjax.stacked import expand_like, fill_missing, select_devices, without_statistics
@@ -299,7 +299,7 @@ def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
     def among(members: np.ndarray) -> Mixer:
         return with_byzantine(inner.among(members) if inner.among else inner, lie, liars[members])
 
-    return record_layer(inner._replace(init=init, mix=mix, among=among), "attack", with_byzantine, inner, lie, liars)
+    return declare_layer(inner._replace(init=init, mix=mix, among=among), "attack", with_byzantine, inner, lie, liars)
 
 
 ATTACKS.add(AttackEntry("flip", flip_attack, certain=True))

@@ -6,6 +6,7 @@ import jax.numpy as jnp
 from ddjax.errors import check_number
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
+from ddjax.mixing.per_layer import sees_shapes
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
@@ -18,6 +19,9 @@ def choco(compressor: Compressor, step_size: float) -> Mixer:
     difference `Q(x_n − x̂_n)`, and the copy becomes `x̂_n ← x̂_n + Q(x_n − x̂_n)`. Then the device updates its value,
     `x_n ← x_n + γ Σ_m W[n, m] (x̂_m − x̂_n)`. The copies are initially zero. All copies of one device's value are
     equal, so the simulation stores only one per device. Convergence has been proved for symmetric `W`.
+
+    A few small factors never build up a whole model. With `low_rank`, or another compressor that gets arrays with their
+    shapes, the copies therefore start at the initial model, if all devices have the same one.
 
     Args:
       compressor: `Q`, the compression of a difference.
@@ -41,7 +45,7 @@ def choco(compressor: Compressor, step_size: float) -> Mixer:
         )
         return x, MixerState(copies), Traffic({"difference": network.sent.links()})
 
-    return Mixer(
+    mixer = Mixer(
         init=lambda x, leading: MixerState(jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), x)),
         mix=mix,
         message_bytes=lambda x, leading: Traffic({"difference": compressed_bytes(compressor, x)}),
@@ -49,6 +53,12 @@ def choco(compressor: Compressor, step_size: float) -> Mixer:
         needs={"fixed_graph", "lossless", "running"},
         traits=frozenset({"copies"}),
     )
+    return mixer._replace(init=_copy_common_values) if sees_shapes(compressor) else mixer
+
+
+def _copy_common_values(x: PyTree, leading: int) -> MixerState:
+    """Start the public copy of each array at its value if all devices have the same, and so know it; otherwise at 0."""
+    return MixerState(jax.tree.map(lambda leaf: jnp.where((leaf == leaf[:1]).all(), leaf, 0), x))
 
 
 MIXERS.add(

@@ -9,7 +9,7 @@ algorithms follow from `declare_contractive` and `declare_unbiased`.
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +18,7 @@ from ddjax.backend import sharding
 from ddjax.backend.derivatives import round_straight_through
 from ddjax.backend.precision import round_to_dtype
 from ddjax.errors import InputError
+from ddjax.mixing.declared import DeclaredFunction
 from ddjax.registry import Argument, Entry, Registry, TitledEntry, integer_in_range
 from ddjax.types import working_dtype
 
@@ -29,7 +30,7 @@ class Compressor(NamedTuple):
 
     Attributes:
       compress: `(key, x) → x`, the message as the receiver decodes it. The shape does not change: `[b, K]` for soft
-        decisions, `[P]` for flattened parameters.
+        decisions, `[P]` for flattened parameters. With `per_layer`, `x` is one array of the parameters.
       message_bytes: `(shape) → int`, size of the message in bytes. The function raises `InputError` if a message of
         this shape cannot be compressed.
     """
@@ -38,7 +39,15 @@ class Compressor(NamedTuple):
     message_bytes: Callable[[tuple[int, ...]], int]
 
 
-# The properties are no fields of `Compressor`, on which the names of stored runs depend.
+class _Entrywise(DeclaredFunction):
+    """A function `compress` that rounds each entry on its own, given the range of the message."""
+
+
+class _ForClasses(DeclaredFunction):
+    """A function `compress` that takes the last axis for classes."""
+
+
+# These properties are no fields of `Compressor`, on which the names of stored runs depend.
 class _Contractive(Compressor):
     pass
 
@@ -47,6 +56,12 @@ class _Unbiased(Compressor):
     variance: Callable[[int], float] | None = None
     contracts: Callable[[int], bool]
     unchecked: Compressor | None = None
+
+    def _replace(self, **changes: Any) -> "_Unbiased":  # type: ignore[misc]
+        copy = super()._replace(**changes)
+        if copy.compress is self.compress:
+            vars(copy).update(vars(self))
+        return copy
 
 
 def declare_unbiased(
@@ -69,6 +84,14 @@ def declare_unbiased(
 def declare_contractive(compressor: Compressor) -> Compressor:
     """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it."""
     return _Contractive(*compressor)
+
+
+def replace_compress(compressor: Compressor, compress: Callable) -> Compressor:
+    """Give a compressor another function `compress`, for which its declarations hold, too."""
+    replaced = compressor._replace(compress=compress)
+    if isinstance(compressor, _Unbiased):
+        vars(replaced).update(vars(compressor), unchecked=None)
+    return replaced
 
 
 def shrinks_messages(compressor: Compressor) -> bool:
@@ -102,17 +125,17 @@ def waive_contraction(compressor: Compressor) -> Compressor:
 
 def get_variance(compressor: Compressor) -> Any:
     """Return the function `variance` of `declare_unbiased`; `None` if the compressor is not declared as unbiased."""
-    return getattr(compressor, "variance", None)
+    return compressor.variance if isinstance(compressor, _Unbiased) else None
 
 
-def has_trait(compressor: Compressor, trait: Literal["entrywise", "for_classes"]) -> bool:
-    """Return whether a compressor rounds each entry, given the message's range, or takes the last axis for classes."""
-    return getattr(compressor.compress, "trait", "") == trait
+def is_entrywise(compressor: Compressor) -> bool:
+    """Return whether a compressor rounds each entry on its own, given the range of the message."""
+    return isinstance(compressor.compress, _Entrywise)
 
 
-def _with_trait(compress: Callable, trait: str) -> Callable:
-    vars(compress)["trait"] = trait
-    return compress
+def is_for_classes(compressor: Compressor) -> bool:
+    """Return whether a compressor takes the last axis of a message for classes."""
+    return isinstance(compressor.compress, _ForClasses)
 
 
 def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
@@ -121,7 +144,7 @@ def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
     def choose(shape: tuple[int, ...]) -> Compressor:
         return compressor if shape[-1] == classes else identity()
 
-    compress = _with_trait(lambda key, x: choose(x.shape).compress(key, x), "for_classes")
+    compress = _ForClasses(lambda key, x: choose(x.shape).compress(key, x))
     return Compressor(compress, lambda shape: choose(shape).message_bytes(shape))
 
 
@@ -132,7 +155,7 @@ def number_bytes() -> int:
 
 def identity() -> Compressor:
     """Leave the message unchanged."""
-    return Compressor(_with_trait(lambda key, x: x, "entrywise"), lambda shape: number_bytes() * math.prod(shape))
+    return Compressor(_Entrywise(lambda key, x: x), lambda shape: number_bytes() * math.prod(shape))
 
 
 def float16() -> Compressor:
@@ -141,7 +164,7 @@ def float16() -> Compressor:
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
         return round_to_dtype(jnp.clip(x, -65504, 65504), jnp.float16).astype(x.dtype)
 
-    return Compressor(_with_trait(compress, "entrywise"), lambda shape: 2 * math.prod(shape))
+    return Compressor(_Entrywise(compress), lambda shape: 2 * math.prod(shape))
 
 
 def uint8() -> Compressor:
@@ -156,7 +179,7 @@ def uint8() -> Compressor:
         step = jnp.maximum((high - low) / 255, jnp.finfo(x.dtype).tiny)
         return low + jnp.round((x - low) / step) * step
 
-    return Compressor(_with_trait(compress, "entrywise"), lambda shape: math.prod(shape) + 2 * number_bytes())
+    return Compressor(_Entrywise(compress), lambda shape: math.prod(shape) + 2 * number_bytes())
 
 
 def round_to_bits(bits: int) -> Compressor:
@@ -170,7 +193,7 @@ def round_to_bits(bits: int) -> Compressor:
         return low + jnp.minimum(level, top) * step
 
     rounding = Compressor(
-        _with_trait(compress, "entrywise"), lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes()
+        _Entrywise(compress), lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes()
     )
     # The errors span two steps. From 2 bits on, the message spans at least three, so the errors shrink.
     return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2, lambda size: bits > 1)
@@ -195,7 +218,7 @@ def top_classes(k: int) -> Compressor:
         # The remaining mass is sent too, because an estimate may lie outside the simplex.
         return math.prod(shape[:-1]) * (k * (number_bytes() + _index_bytes(shape[-1])) + number_bytes())
 
-    return Compressor(_with_trait(compress, "for_classes"), message_bytes)
+    return Compressor(_ForClasses(compress), message_bytes)
 
 
 def top_k(part: float) -> Compressor:
@@ -348,7 +371,7 @@ def _pass_derivatives(build: Callable[[], Compressor]) -> Callable[[], Compresso
     @functools.wraps(build)
     def build_straight_through() -> Compressor:
         fine = build()
-        compress = _with_trait(lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x), "entrywise")
+        compress = _Entrywise(lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
         return fine._replace(compress=compress)
 
     return build_straight_through

@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.errors import InputError, check_number
-from ddjax.mixing.layers import record_layer
+from ddjax.mixing.layers import declare_layer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like
 from ddjax.types import Mixer, MixerState, PyTree
@@ -67,4 +67,4 @@ def delayed(inner: Mixer, delay: int) -> Mixer:
     needs = {*inner.needs, "running"}
     traits = {*inner.traits, "biased", "late"}
     mixer = inner._replace(init=init, mix=mix, name=name, needs=needs, traits=traits)
-    return record_layer(mixer, "delay", delayed, inner, delay)
+    return declare_layer(mixer, "delay", delayed, inner, delay)

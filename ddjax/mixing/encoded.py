@@ -5,7 +5,7 @@ import numpy as np
 
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
-from ddjax.mixing.layers import record_layer
+from ddjax.mixing.layers import declare_layer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import stacked_bytes
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
@@ -48,4 +48,4 @@ def encoded(inner: Mixer, compressor: Compressor) -> Mixer:
         return encoded(inner.among(members) if inner.among else inner, compressor)
 
     mixer = inner._replace(mix=mix, message_bytes=message_bytes, among=among, traits={*inner.traits, "compressed"})
-    return record_layer(mixer, "compression", encoded, inner, compressor)
+    return declare_layer(mixer, "compression", encoded, inner, compressor)

@@ -1,43 +1,64 @@
-"""A record of how a mixer wraps another, with which an algorithm can adapt a finished mixer to its messages."""
+"""How a mixer wraps another, with which an algorithm can adapt a finished mixer to its messages."""
 
 import dataclasses
 from collections.abc import Callable
 from typing import Any, Literal
 
+from ddjax.mixing.compression import Compressor
+from ddjax.mixing.declared import DeclaredFunction
 from ddjax.types import Mixer
 
 Role = Literal["compression", "attack", "delay", "precision"]
 
 
-@dataclasses.dataclass(frozen=True)
-class Layer:
-    """The `mixer` that `wrap(inner, *arguments)` has returned; `role` says what it adds to `inner`."""
+class PlainMean(DeclaredFunction):
+    """A function `Mixer.mix` that only averages what the neighbours send, or what a server receives."""
 
-    mixer: Mixer
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Layer(DeclaredFunction):
+    """The function `mix` of the mixer that `wrap(inner, *arguments)` has `built`; `role` says what it adds."""
+
+    built: Mixer
     role: Role
     wrap: Callable[..., Mixer]
     inner: Mixer
     arguments: tuple[Any, ...]
 
+    @property
+    def mixer(self) -> Mixer:
+        """The result of `wrap`."""
+        return self.built._replace(mix=self)
 
-def record_layer(mixer: Mixer, role: Role, wrap: Callable[..., Mixer], inner: Mixer, *arguments: Any) -> Mixer:
-    """Record the `Layer` of a mixer that has a new function `mix`, and return the mixer."""
-    # `Mixer` cannot get a field, and a subclass would change the names of stored runs that were given a mixer.
-    vars(mixer.mix)["layer"] = Layer(mixer, role, wrap, inner, arguments)
-    return mixer
+
+def declare_layer(mixer: Mixer, role: Role, wrap: Callable[..., Mixer], inner: Mixer, *arguments: Any) -> Mixer:
+    """Return the mixer with a `Layer` as its function `mix`."""
+    return Layer(mixer.mix, mixer, role, wrap, inner, arguments).mixer
 
 
 def list_layers(mixer: Mixer) -> list[Layer]:
-    """Return the layers of a mixer, the outermost first; a mixer that a user has changed or wrapped has none."""
-    layer = getattr(mixer.mix, "layer", None)
-    if not isinstance(layer, Layer) or layer.mixer is not mixer:
+    """Return the layers of a mixer, the outermost first; it has none if a user has replaced one of its functions."""
+    layer = mixer.mix
+    if not isinstance(layer, Layer) or any(map(callable, _list_changes(mixer, layer).values())):
         return []
     return [layer, *list_layers(layer.inner)]
+
+
+def _list_changes(mixer: Mixer, layer: Layer) -> dict[str, Any]:
+    """Return the fields in which a copy differs from the mixer that its layer has built."""
+    pairs = zip(Mixer._fields, mixer, layer.mixer, strict=True)
+    return {name: value for name, value, original in pairs if value != original}
 
 
 def find_layer(mixer: Mixer, role: Role) -> Layer | None:
     """Return the outermost layer with this role, or `None`."""
     return next((layer for layer in list_layers(mixer) if layer.role == role), None)
+
+
+def find_compressor(mixer: Mixer) -> Compressor | None:
+    """Return the compressor of a mixer's layer of compression, or `None`."""
+    layer = find_layer(mixer, "compression")
+    return layer.arguments[0] if layer else None
 
 
 def replace_layer(mixer: Mixer, role: Role, replace: Callable[[Layer], Mixer]) -> Mixer:
@@ -46,16 +67,14 @@ def replace_layer(mixer: Mixer, role: Role, replace: Callable[[Layer], Mixer]) -
         return mixer
     layer = list_layers(mixer)[0]
     if layer.role == role:
-        return replace(layer)
-    return layer.wrap(replace_layer(layer.inner, role, replace), *layer.arguments)
-
-
-def declare_plain_mean(mixer: Mixer) -> Mixer:
-    """Record that a mixer's new function `mix` only averages what the neighbours send, or what a server receives."""
-    vars(mixer.mix)["is_plain_mean"] = True
-    return mixer
+        rebuilt = replace(layer)
+    else:
+        rebuilt = layer.wrap(replace_layer(layer.inner, role, replace), *layer.arguments)
+    return rebuilt._replace(**_list_changes(mixer, layer))
 
 
 def is_plain_mean(mixer: Mixer) -> bool:
-    """Return whether a mixer has the function `mix` that `declare_plain_mean` got."""
-    return hasattr(mixer.mix, "is_plain_mean")
+    """Return whether a mixer computes a plain mean of messages that are not late, whatever else its layers do."""
+    layers = list_layers(mixer)
+    innermost = layers[-1].inner if layers else mixer
+    return isinstance(innermost.mix, PlainMean) and not find_layer(mixer, "delay")

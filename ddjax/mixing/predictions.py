@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.mixing.base import compress_messages, compressed_bytes
-from ddjax.mixing.compression import Compressor, get_variance, has_trait, round_to_bits, waive_contraction
+from ddjax.mixing.compression import Compressor, get_variance, is_entrywise, round_to_bits, waive_contraction
 from ddjax.mixing.encoded import encoded
-from ddjax.mixing.layers import Layer, find_layer, replace_layer
+from ddjax.mixing.layers import Layer, find_compressor, replace_layer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, select_devices
 from ddjax.types import Mixer, MixerState, Traffic
@@ -39,7 +39,7 @@ def adapt_compression(mixer: Mixer, *, keeps_mean: bool, bounds: tuple[float, fl
         variance = get_variance(compressor)
         if variance and not variance(2):  # it is lossless
             return layer.mixer
-        if not variance and has_trait(compressor, "entrywise"):  # `uint8` and `float16` are too fine to need a change
+        if not variance and is_entrywise(compressor):  # `uint8` and `float16` are too fine to need a change
             return layer.mixer
         if "relayed" in layer.inner.traits:  # its messages are sums, which have other bounds
             if keeps_mean or not variance:
@@ -58,8 +58,8 @@ def adapt_compression(mixer: Mixer, *, keeps_mean: bool, bounds: tuple[float, fl
 
 def find_unbiased_compressor(mixer: Mixer) -> Compressor | None:
     """Return the compressor that `adapt_compression` would treat as unbiased, if the mixer has one."""
-    layer = find_layer(mixer, "compression")
-    return layer.arguments[0] if layer and get_variance(layer.arguments[0]) else None
+    compressor = find_compressor(mixer)
+    return compressor if compressor and get_variance(compressor) else None
 
 
 def measure_relative_error(compressor: Compressor, shape: tuple[int, ...]) -> jax.Array:

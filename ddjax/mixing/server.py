@@ -13,10 +13,10 @@ from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.inboxes import apply_rule
-from ddjax.mixing.layers import declare_plain_mean, record_layer
+from ddjax.mixing.layers import PlainMean, declare_layer
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
-from ddjax.stacked import expand_like, flatten_stacked, select_devices, unflatten_stacked
+from ddjax.stacked import add, expand_like, flatten_stacked, select_devices, subtract, unflatten_stacked
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
@@ -57,6 +57,10 @@ def server(compressor: Compressor | None = None) -> Mixer:
                 compressor, up_key, jax.tree.map(jnp.subtract, x, last), residual
             )
             answer = jax.tree.map(jnp.subtract, average(jax.tree.map(jnp.add, last, sent)), last)
+            if last_mean is not None:
+                # If the devices' last means differ, `answer` already corrects them; their own residuals would do it twice.
+                first = jax.tree.map(lambda leaf: leaf[:1], server_residual)
+                server_residual = add(first, average(subtract(server_residual, first)))  # exact if all are equal
             answer, server_residual = compress_with_error_feedback(compressor, down_key, answer, server_residual)
             mean = jax.tree.map(jnp.add, last, answer)
             rows = None if last_mean is None else mean, residual, server_residual
@@ -77,8 +81,8 @@ def server(compressor: Compressor | None = None) -> Mixer:
     traits = {"central", "compressed"} if compressor else {"central"}
     mixer = Mixer(init, mix, message_bytes, name="server", weights="links", traits=traits)
     if not compressor:
-        return declare_plain_mean(mixer)
-    return record_layer(mixer, "compression", lambda _, codec: server(codec), server(), compressor)
+        return mixer._replace(mix=PlainMean(mix))
+    return declare_layer(mixer, "compression", lambda _, codec: server(codec), server(), compressor)
 
 
 def server_mean(x: jax.Array, reached: jax.Array | None) -> jax.Array:

@@ -9,7 +9,7 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
-from ddjax.mixing.layers import record_layer
+from ddjax.mixing.layers import declare_layer
 from ddjax.mixing.registry import MIXERS, OVER_LINKS, MixerEntry
 from ddjax.mixing.tree_sums import sum_toward_root
 from ddjax.networks import NetworkRound
@@ -76,7 +76,7 @@ def tree(compressor: Compressor | None = None, members: np.ndarray | None = None
     )
     if not compressor:
         return mixer
-    return record_layer(mixer, "compression", lambda _, codec: tree(codec, members), tree(None, members), compressor)
+    return declare_layer(mixer, "compression", lambda _, codec: tree(codec, members), tree(None, members), compressor)
 
 
 def _mark_ancestors(marked: jax.Array, parents: jax.Array) -> jax.Array:

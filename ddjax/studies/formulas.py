@@ -11,6 +11,7 @@ from ddjax.experiments.construction.experiment import Experiment, build_experime
 from ddjax.experiments.options.fields import ADDED_SECTION, Role
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.mixing import COMPRESSORS, MIXERS
+from ddjax.mixing.base import compute_variance
 from ddjax.simulation import Simulation
 from ddjax.studies.measure import with_objective
 from ddjax.studies.objectives import solve_objective
@@ -64,21 +65,20 @@ def _compute_constants(experiment: Experiment, study: StudySettings) -> dict[str
     if len(population.groups) == 1:
         trained = population.groups[0].learner.trained(population.parameters)
         constants["dimension"] = sum(leaf.size for leaf in jax.tree.leaves(trained)) // population.size
-        constants["omega"] = _compute_omega(experiment, constants["dimension"])
+        constants["omega"] = _compute_omega(experiment, trained)
     if solved := solve_objective(experiment, study):
         constants |= solved.constants
     return constants
 
 
-def _compute_omega(experiment: Experiment, dimension: int) -> float | None:
+def _compute_omega(experiment: Experiment, params: Any) -> float | None:
     """Return the variance of a run's compressor; `None` if it is biased, or if there are several."""
     specs = _list_compressors(experiment)
     if not specs:
         return 0.0
     if len(specs) > 1 or not has_one_model(experiment.resolved.entry):
         return None
-    variance = getattr(COMPRESSORS.parse(specs[0]).build(), "variance", None)
-    return variance(dimension) if variance else None
+    return compute_variance(COMPRESSORS.parse(specs[0]).build(), params)
 
 
 def _list_compressors(experiment: Experiment) -> list[str]:

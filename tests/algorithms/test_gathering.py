@@ -96,6 +96,22 @@ def test_a_device_that_misses_the_answer_of_a_server_learns_nothing_from_it(prob
     assert not state.tables["c"].any()
 
 
+def test_a_server_weighs_only_the_uploads_that_have_arrived(problem):
+    def rule(s, net):
+        mine = net.predict()
+        theirs, weights = net.gather(mine)
+        net.train(mine)
+        return {"mine": mine, "mean": (weights * theirs).sum(1), "answered": s.answered + 1}
+
+    problem = problem._replace(network=Faulty(problem.network, message_loss=0.3))
+    algorithm = build(rule, ddjax.server(), state="mine mean answered")
+    tables = jax.tree.map(np.asarray, run(algorithm, problem)[0].tables)
+    reached = tables["answered"][:, 0, 0] == 1
+    assert 1 < reached.sum() < DEVICES
+    for mean in tables["mean"][reached]:
+        close(mean, tables["mine"][reached].mean(0))
+
+
 BYZANTINE = jnp.arange(DEVICES) == 1
 
 

@@ -145,9 +145,9 @@ def test_another_system_runs_with_the_settings_of_a_published_experiment(capfd, 
     quick = ["--dataset=digits", "--models=linear", "--devices=5", "--rounds=1", "--eval_every=1"]
     quick += ["--checkpoint_every=1", f"--output_dir={tmp_path / 'run'}"]
     assert train.main(["train.py", "--flagfile=defd", "--algorithm=dsgd", *quick]) == 0
-    output = capfd.readouterr().out
+    output, errors = capfd.readouterr()
     assert "not used:  --activation, --choco_step_size\n" in output
-    assert "average has no error feedback, so the compression error of top_k:0.2" in output
+    assert "average has no error feedback, so the compression of the parameters" in errors
     assert train.main(["train.py", "--resume", "--flagfile=defd", *quick]) == 2
     assert "--algorithm=choco: the run had dsgd; a flag file sets --algorithm\n" in capfd.readouterr().err
     narrowed = cells("--flagfile=niid_adult", "--algorithm=fedavg", "--dataset=digits")

@@ -7,10 +7,13 @@ import pytest
 from testlib.small import CLASSES, DEVICES, close, compressor, jit, one_round
 
 import ddjax
+from ddjax.experiments import build
+from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.mixing.base import mix_in_full_precision
-from ddjax.mixing.compression import Compressor, declare_unbiased
+from ddjax.mixing.compression import Compressor, declare_unbiased, get_variance
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.predictions import adapt_compression
+from ddjax.networks import Faulty
 
 KEY = jax.random.key(0)
 # Estimates of soft decisions, some of which lie outside [0, 1].
@@ -72,6 +75,45 @@ def test_the_layers_around_the_compression_stay(problem):
     assert (adapted.name, adapted.traits) == (mixer.name, mixer.traits)
 
 
-def test_a_mixer_that_a_user_has_changed_is_left_alone():
-    mixer = ddjax.encoded(ddjax.weighted_average(), UNBIASED)._replace(name="mine")
+def test_a_copy_with_another_name_is_adapted_like_its_original(problem):
+    original = mix_in_full_precision(ddjax.encoded(ddjax.weighted_average(), UNBIASED))
+    copy = original._replace(name="mine", needs={"fixed_graph"})
+    np.testing.assert_array_equal(mix(copy, problem), mix(original, problem))
+    adapted = adapt_compression(copy, keeps_mean=False)
+    assert (adapted.name, adapted.needs) == ("mine", {"fixed_graph"})
+
+
+def test_a_copy_of_a_compressor_stays_unbiased_unless_it_compresses_otherwise(problem):
+    copy = UNBIASED._replace(message_bytes=lambda shape: 5)
+    mixers = (ddjax.encoded(ddjax.weighted_average(), one) for one in (copy, UNBIASED))
+    np.testing.assert_array_equal(*(mix(mixer, problem) for mixer in mixers))
+    assert get_variance(UNBIASED._replace(compress=lambda key, x: 0 * x)) is None
+
+
+def list_warnings(**settings):
+    return " ".join(describe_weaknesses(build(models="linear", devices=4, rounds=2000, **settings)))
+
+
+@pytest.mark.parametrize("field", ["mix", "init"])
+def test_a_run_says_that_it_cannot_adapt_a_mixer_with_another_function(field):
+    original = ddjax.encoded(ddjax.weighted_average(), UNBIASED)
+    mixer = original._replace(**{field: lambda *arguments: getattr(original, field)(*arguments)})
     assert adapt_compression(mixer, keeps_mean=False) is mixer
+    assert "cannot adapt the compression" in list_warnings(mixing=mixer)
+
+
+def test_warnings_go_by_what_a_mixer_does():
+    assert "use --compressor=bits:4" in list_warnings(mixing=ddjax.tree(compressor("bits:2"))._replace(name="mine"))
+    assert not list_warnings(mixing=ddjax.server(compressor("bits:2"))._replace(name="tree"), consensus="neighbors")
+    lossy = ddjax.encoded(ddjax.weighted_average(), compressor("sign"))
+    assert "average has no error feedback" in list_warnings(algorithm="dsgd", mixing=lossy)
+
+
+def test_a_device_that_misses_the_answer_of_a_server_keeps_its_value(problem):
+    network = Faulty(problem.network, message_loss=0.3).at_round(jax.random.key(2), 0)
+    reached = np.asarray(network.reached)
+    assert 1 < reached.sum() < DEVICES
+    mixer = adapt_compression(ddjax.server(UNBIASED), keeps_mean=False, bounds=(0, 1))
+    answers = np.asarray(jit(mixer.mix)(KEY, X, mixer.init(X, 2), network)[0])
+    np.testing.assert_array_equal(answers[~reached], X[~reached])
+    np.testing.assert_allclose(answers[reached] - Q[reached].mean(0), 0, atol=1 / 255)

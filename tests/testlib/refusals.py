@@ -66,7 +66,7 @@ for _words in (
     "--epsilon does not work",
     "all devices need the same architecture",
 ):
-    EXPECTED[_words] += " beer diana ef21 extra l_svrg lead marina scaffnew"
+    EXPECTED[_words] += " beer diana ef21 extra l_svrg lead marina powersgd scaffnew"
 EXPECTED["needs an unbiased compressor"] = "diana marina"
 EXPECTED["needs all devices and all links"] = "beer extra lead"
 

@@ -10,8 +10,8 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.mixing.base import compress_messages
-from ddjax.mixing.compression import Compressor, has_trait, identity, waive_contraction
-from ddjax.mixing.layers import find_layer, is_plain_mean, list_layers
+from ddjax.mixing.compression import Compressor, identity, is_entrywise, is_for_classes, waive_contraction
+from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.networks import NetworkRound
 from ddjax.networks.network import merge_inboxes
 from ddjax.stacked import select_devices
@@ -39,11 +39,10 @@ class SentArray:
 
 def check_gathering(mixer: Mixer, array: SentArray) -> None:
     """Raise `InputError` if gathering would bypass a part of the mixer."""
-    layers = list_layers(mixer)
-    if not is_plain_mean(layers[-1].inner if layers else mixer) or find_layer(mixer, "delay"):
+    if not is_plain_mean(mixer):
         raise InputError(f"net.gather would bypass the mixer {mixer.name}; use --mixing=average or --mixing=server")
-    compressor = _find_compressor(mixer)
-    if array.rows != "all" and not (has_trait(compressor, "entrywise") or has_trait(compressor, "for_classes")):
+    compressor = _choose_compressor(mixer)
+    if array.rows != "all" and not (is_entrywise(compressor) or is_for_classes(compressor)):
         raise InputError(
             "net.gather cannot leave out rows with this compressor, because it treats a message as a whole; use "
             "bits:B, uint8, float16 or top_classes:K"
@@ -52,12 +51,12 @@ def check_gathering(mixer: Mixer, array: SentArray) -> None:
 
 def compress_rows(mixer: Mixer, key: jax.Array, x: jax.Array, send: jax.Array | None) -> jax.Array:
     """Return what receivers decode from the messages `x` `[N, b, w]`, if only the rows `send` `[N, b, 1]` are sent."""
-    if not find_layer(mixer, "compression"):
+    if not find_compressor(mixer):
         return x
     if send is not None:  # copies of a row that is sent leave the range of the message as it is
         first_sent = jnp.take_along_axis(x, send.argmax(1, keepdims=True), 1)
         x = jnp.where(send, x, first_sent)
-    return compress_messages(_find_compressor(mixer), key, x)
+    return compress_messages(_choose_compressor(mixer), key, x)
 
 
 def deliver(
@@ -95,7 +94,7 @@ def _fill_inboxes(x: jax.Array, senders: jax.Array, is_filled: jax.Array) -> jax
 
 def size_messages(mixer: Mixer, array: SentArray, count: int) -> Traffic:
     """Return the bytes of each kind of message for a gathered array of `count` rows."""
-    compressor = _find_compressor(mixer)
+    compressor = _choose_compressor(mixer)
     if array.rows == "all":
         sent = {"value": compressor.message_bytes((count, array.width))}
         answer = {ANSWER: identity().message_bytes((count, array.width))}
@@ -115,7 +114,7 @@ def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: 
     once = jnp.ones_like(rows)
     by_sender = {ROW: rows}
     if EXTRA in sizes.up | sizes.peer:
-        _, extra_bytes = _split_bytes(_find_compressor(mixer), array.width, count)
+        _, extra_bytes = _split_bytes(_choose_compressor(mixer), array.width, count)
         by_sender[EXTRA] = jnp.asarray(extra_bytes, jnp.int32)[rows]
     if "central" not in mixer.traits:
         _, senders = network.sent.pairs()
@@ -126,9 +125,8 @@ def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: 
     return Traffic(up=up, down={kind: answered if kind == ROW else once for kind in sizes.down})
 
 
-def _find_compressor(mixer: Mixer) -> Compressor:
-    layer = find_layer(mixer, "compression")
-    return waive_contraction(layer.arguments[0]) if layer else identity()
+def _choose_compressor(mixer: Mixer) -> Compressor:
+    return waive_contraction(find_compressor(mixer) or identity())
 
 
 def _mark_reached(network: NetworkRound, devices: int) -> jax.Array:

@@ -12,6 +12,7 @@ import numpy as np
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.methods.dry_run import DryRun
 from ddjax.algorithms.methods.implicit import InferredBroadcast
+from ddjax.algorithms.methods.layout import Layout
 from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger, promote_dtypes
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.eager import is_eager, mute_debugging
@@ -21,6 +22,7 @@ from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing.compression import Compressor, require_contraction
+from ddjax.models import by_name
 from ddjax.networks import Faulty, check_network
 from ddjax.networks.network import NetworkRound
 from ddjax.stacked import flatten_stacked, tree_shapes
@@ -175,12 +177,14 @@ def build_method(
     compressor = require_contraction(_compressor) if method.contracts else _compressor
     trained = single_group(population, name).learner.trained
 
-    def count_parameters() -> int:
-        return sum(leaf.size // size for leaf in jax.tree.leaves(trained(population.parameters)))
+    @functools.cache
+    def find_layout() -> Layout:
+        return Layout({name: leaf.shape[1:] for name, leaf in by_name(trained(population.parameters)).items()})
 
     @functools.cache
     def outline_for(sampling: Sampling) -> Outline:
-        return run_dry(method, (size, count_parameters()), sampling, compressor, parameters, num_participants)
+        layout = find_layout()
+        return run_dry(method, (size, layout.size), sampling, compressor, parameters, num_participants, layout)
 
     def inspect(problem: Problem) -> Outline:
         return outline_for(describe_sampling(population, problem))
@@ -210,6 +214,7 @@ def build_method(
             _l1_penalty,
             participants=draw_clients(keys.mix, size, num_participants),
             plan=outline.plan,
+            layout=find_layout(),
         )
         variables = _start_in_first_round(method, state, x, net)
         variables = method.step(variables | {"x": x}, state.round, net, parameters)
@@ -231,7 +236,7 @@ def build_method(
             if operation not in used and value:
                 message = f"--{OPERATIONS[operation]} has no effect, because {name} does not use net.{operation}"
                 if method.operations == set(OPERATIONS):  # as is assumed if the first trace has failed
-                    message += f"; if it needs this model's size, give @ddjax.method(dimension={count_parameters()})"
+                    message += f"; if it needs this model's size, give @ddjax.method(dimension={find_layout().size})"
                 raise InputError(message)
         if isinstance(problem.network, Faulty):
             raise InputError(f"{name} needs all devices and all links in every round")
@@ -280,6 +285,7 @@ def run_dry(
     compressor: Compressor | None,
     parameters: dict[str, Any],
     num_participants: int | None = None,
+    layout: Layout | None = None,
 ) -> Outline:
     """Trace a method without a model; by default, all devices participate.
 
@@ -292,7 +298,7 @@ def run_dry(
     named_compressors: frozenset[str] = frozenset()
 
     def run() -> tuple[dict[str, jax.Array], ...]:
-        net = DryRun(shape, sampling, compressor, participants, named_compressors)
+        net = DryRun(shape, sampling, compressor, participants, named_compressors, layout)
         nets.append(net)
         x = jnp.zeros(shape)
         first = method.start(x, net)

@@ -1,6 +1,6 @@
 """Baselines of the optimization literature, written as `ddjax.method` takes them."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -10,6 +10,8 @@ from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
+from ddjax.mixing.low_rank import orthonormalize
+from ddjax.registry import Parameter
 
 
 def _register(
@@ -19,11 +21,13 @@ def _register(
     fixed_graph: bool = False,
     contracts: bool = False,
     warnings: tuple[Callable[[Any], str], ...] = (),
+    parameters: Mapping[str, Parameter] | None = None,
     **defaults: Any,
 ) -> Callable:
     def decorate(function: Callable) -> Callable:
         options: Any = {"operations": operations.split(), "contracts": contracts, "title": title, "defaults": defaults}
-        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, warnings=warnings, **options))
+        options |= {"warnings": warnings, "parameters": parameters or {}}
+        ALGORITHMS.add(make_method_entry(function, state, fixed_graph, **options))
         return function
 
     return decorate
@@ -191,3 +195,32 @@ def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -
     coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
     w, full = net.cond(coin, lambda: (s.x, net.full_grad(s.x)), lambda: (s.w, s.full))
     return {"x": x, "w": w, "full": full}
+
+
+def _start_powersgd(x: jax.Array, net: Operations) -> dict:
+    return {"error": 0 * x, "velocity": 0 * x[0], "right": jax.random.normal(net.key(), x[0].shape)}
+
+
+@_register("PowerSGD", "", _start_powersgd, parameters={"rank": Parameter("Rank of the factors.", 1, default=2)})
+def powersgd(s: Any, net: Operations, step_size: float, momentum: float, weight_decay: float, rank: int) -> dict:
+    """PowerSGD (Vogels, Karimireddy, Jaggi, NeurIPS 2019, algorithms 1 and 2), with a server for its two all-reduces.
+
+    One power iteration approximates each matrix of the mean gradient, and starts from the last round's right factor,
+    which is kept in the first rows of that matrix in `right`. Vectors are averaged exactly. As in the authors' code,
+    weight decay and Nesterov momentum follow the compression; unlike there, BatchNorm's scales decay, too.
+    """
+    decay = weight_decay * s.x
+    layers = net.to_layers(net.grad(s.x) - decay + s.error, matrices=True)
+    matrices = {name: layer for name, layer in layers.items() if layer.ndim == 3}
+    starts = net.to_layers(s.right, matrices=True)
+    sketches = {name: starts[name][: min(rank, *m.shape[1:])] @ m.mT for name, m in matrices.items()}
+    means = net.average(layers | sketches)
+    left = {name: orthonormalize(means[name][0]) for name in matrices}
+    right = net.average({name: left[name] @ m for name, m in matrices.items()})
+    decoded = means | {name: left[name].T @ right[name] for name in matrices}
+    errors = {name: layers[name] - decoded[name] if name in matrices else 0 * layers[name] for name in layers}
+    starts |= {name: starts[name].at[: len(left[name])].set(right[name][0]) for name in matrices}
+    gradient = net.from_layers(decoded)[0] + decay[0]
+    velocity = momentum * s.velocity + gradient
+    x = s.x - step_size * (gradient + velocity)
+    return {"x": x, "velocity": velocity, "error": net.from_layers(errors), "right": net.from_layers(starts)}

@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.methods.implicit import Dataflow
-from ddjax.algorithms.methods.operations import Kind, Operations, Plan, open_ledger
+from ddjax.algorithms.methods.layout import Layout
+from ddjax.algorithms.methods.operations import Kind, Operations, Plan, map_arrays, open_ledger
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
 from ddjax.backend import unstable
 from ddjax.errors import InputError
@@ -33,6 +34,7 @@ class DryRun(Operations):
         compressor: Compressor | None,
         participants: Any = slice(None),
         named_compressors: frozenset[str] = frozenset(),
+        layout: Layout | None = None,
     ):
         key = jax.random.key(0)
         ones = jnp.ones(shape[0], jnp.int32)
@@ -45,6 +47,7 @@ class DryRun(Operations):
             l1_penalty=0.0,
             participants=participants,
             plan=Plan({}, {}, named_compressors),
+            layout=layout,
         )
         self.sizes: dict[Kind, int] = {}
         self.used: set[str] = set()
@@ -147,12 +150,12 @@ class DryRun(Operations):
         self.flow.mark("local", answer)
         return answer
 
-    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> jax.Array:
+    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> Any:
         self._update()  # which refuses a message inside `jax.lax` or `jax.vmap`
-        self._sent.append(x)
+        self._sent += jax.tree.leaves(x)
         self.sizes[kind] = length
-        x = jnp.asarray(x)
-        result = jnp.copy(deliver(x))
+        x = map_arrays(jnp.asarray, x)
+        result = map_arrays(lambda array: jnp.copy(deliver(array)), x)
         direction, _ = kind
         if direction == "peer":
             self.used.add("mix")

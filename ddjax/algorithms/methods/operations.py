@@ -3,19 +3,21 @@
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.methods.layout import Layout
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query
 from ddjax.backend.eager import is_eager
 from ddjax.errors import InputError, check_number
 from ddjax.learning.gradients import is_example
 from ddjax.learning.penalties import soft_threshold
-from ddjax.mixing.base import compress_messages
+from ddjax.mixing.base import compress_messages, compressed_bytes, compute_variance
 from ddjax.mixing.compression import COMPRESSORS, Compressor
+from ddjax.mixing.per_layer import get_view
 from ddjax.stacked import expand_like
 from ddjax.types import PyTree, working_dtype
 
@@ -66,11 +68,15 @@ class Plan(NamedTuple):
 
 
 class _Compressed(NamedTuple):
-    """A result of `Operations.compress`, its compressor, and the text by which the method has named that one."""
+    """A result of `Operations.compress`, its compressor, and the text by which the method has named that one.
+
+    `row_bytes` is the size of a row if the compressor works per layer, and otherwise `None`.
+    """
 
     array: jax.Array
     compressor: Compressor | None
     name: str | None
+    row_bytes: int | None
 
 
 def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
@@ -89,6 +95,8 @@ class Operations:
     to them counts as a broadcast to all, and a run warns if masks or branches make this count uncertain. Anything else
     that you compute across rows yourself, such as `x.mean(0)`, is not counted.
 
+    The operations that send also take a dictionary of arrays, such as a result of `to_layers`, in place of an array.
+
     A `mask` is a Boolean array `[N]`. Only its devices compute, send or receive, and only their costs count.
 
     `examples` is an integer array `[N]` or `[N, B]`, which numbers each device's own examples from 0. A number that a
@@ -106,9 +114,11 @@ class Operations:
         *,
         participants: Any = slice(None),
         plan: Plan | None = None,
+        layout: Layout | None = None,
     ):
         self._ledger = ledger
         self._shape = shape
+        self._layout = layout or Layout.from_size(shape[1])
         self._oracle = differentiate
         self._select_links = multiply
         self._compressor = compressor
@@ -243,7 +253,8 @@ class Operations:
         """
         means = self.upload(x, *arrays, mask=mask)
         copies = self.broadcast(*means, mask=mask) if arrays else (self.broadcast(means, mask=mask),)
-        results = tuple(_fill(self._read_mask(mask), *pair) for pair in zip(copies, (x, *arrays), strict=True))
+        keep_own = functools.partial(_fill, self._read_mask(mask))
+        results = tuple(map_arrays(keep_own, *pair) for pair in zip(copies, (x, *arrays), strict=True))
         return results if arrays else results[0]
 
     def compress(self, x: jax.Array, compressor: str | None = None) -> jax.Array:
@@ -251,19 +262,36 @@ class Operations:
 
         By default, the setting `compressor` applies. A text such as `top_k:0.1`, which may be a parameter of the
         method, selects another compressor, and an empty text selects none. Pass the result unchanged to `mix`,
-        `upload`, `broadcast` or `average`, which count its compressed size.
+        `upload`, `broadcast` or `average`, which count its compressed size. A compressor that works per layer, such as
+        `low_rank`, finds the model's layers in a vector of `P` numbers, and takes any other row for one layer.
         """
         if not isinstance(compressor, str | None):
             raise InputError('net.compress takes one array, and a compressor as a text such as "top_k:0.1"')
         chosen = self._choose_compressor(compressor)
         rows = jnp.atleast_2d(x)
         key = self.key()
-        if chosen:
+        row_bytes = None
+        if not chosen:
+            decoded = rows
+        elif get_view(chosen):
+            decoded, row_bytes = self._compress_layers(chosen, key, _to_float(rows))
+        else:
             chosen.message_bytes((rows[0].size,))  # which refuses an unsuitable size
-        decoded = compress_messages(chosen, key, _to_float(rows)) if chosen else rows
+            decoded = compress_messages(chosen, key, _to_float(rows))
         result = decoded.reshape(x.shape).copy()  # a new object, by whose identity `_send` recognizes it
-        self._compressed.append(_Compressed(result, chosen, compressor))
+        self._compressed.append(_Compressed(result, chosen, compressor, row_bytes))
         return result
+
+    def to_layers(self, x: jax.Array, matrices: bool = False) -> dict[str, jax.Array]:
+        """Divide `x` `[N, P]` or `[P]` into the model's arrays `[N, …]` or `[…]`, by their dotted names.
+
+        With `matrices`, an array with more than two axes becomes a matrix, as in `mixing.per_layer.per_layer`.
+        """
+        return self._layout.split(x, matrices)
+
+    def from_layers(self, layers: Mapping[str, jax.Array]) -> jax.Array:
+        """Join a dictionary like the result of `to_layers` into one array `[N, P]` or `[P]`."""
+        return self._layout.join(layers)
 
     @property
     def omega(self) -> float:
@@ -277,10 +305,10 @@ class Operations:
         compressor = self._choose_compressor(names[0] if names else None)
         if not compressor:
             return 0.0
-        variance = getattr(compressor, "variance", None)
-        if not variance:
+        variance = compute_variance(compressor, jax.eval_shape(self.to_layers, jnp.zeros((1, self._shape[1]))))
+        if variance is None:
             raise InputError("this method needs an unbiased compressor, such as unbiased_random_k")
-        return variance(self._shape[1])
+        return variance
 
     def key(self) -> jax.Array:
         """Return a new key for `jax.random`."""
@@ -329,6 +357,14 @@ class Operations:
         if name is None:
             return self._compressor
         return COMPRESSORS.parse(name).build() if name else None
+
+    def _compress_layers(self, compressor: Compressor, key: jax.Array, rows: jax.Array) -> tuple[jax.Array, int]:
+        """Return the decoded `rows`, and the bytes of each, for a compressor that works per layer."""
+        is_vector = rows.shape[1:] == self._shape[1:]
+        layers = self.to_layers(rows) if is_vector else rows
+        row_bytes = compressed_bytes(compressor, layers)
+        decoded = compress_messages(compressor, key, layers)
+        return self.from_layers(decoded) if is_vector else decoded, row_bytes
 
     def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
         site = self._add_site()
@@ -449,7 +485,11 @@ class Operations:
     def _send(self, direction: str, arrays: tuple[Any, ...], links: Any, deliver: Callable) -> Any:
         results = []
         for x in arrays:
-            text, length = self._describe(x, self._count_entries(x, direction))
+            if isinstance(x, Mapping):
+                length = sum(self._describe(part, self._count_entries(part, direction))[1] for part in x.values())
+                text = f"dictionary of {length:,} bytes"
+            else:
+                text, length = self._describe(x, self._count_entries(x, direction))
             results.append(self._deliver(x, (direction, text), length, links, deliver))
         return tuple(results) if len(arrays) > 1 else results[0]
 
@@ -467,15 +507,19 @@ class Operations:
     def _describe(self, x: Any, size: int) -> tuple[str, int]:
         """Return the description and the bytes of one message of `x`, which has `size` entries."""
         text, length = describe_message(size, jnp.asarray(x).dtype, self._shape[1])
-        for array, compressor, name in self._compressed:
+        for array, compressor, name, row_bytes in self._compressed:
             if array is x and compressor:
                 text = f"{text}, compressed by {name}" if name else COMPRESSED + text
-                return text, compressor.message_bytes((size,))
+                if row_bytes is None:
+                    return text, compressor.message_bytes((size,))
+                if array.ndim > 2:  # layers of the same size may differ in their bytes
+                    text += f", of the shape {[*array.shape[1:]]}"
+                return text, row_bytes * size // jnp.atleast_2d(array)[0].size
         return text, length
 
-    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> jax.Array:
+    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> Any:
         self._count_messages(kind, links)
-        return deliver(jnp.asarray(x))
+        return map_arrays(lambda array: deliver(jnp.asarray(array)), x)
 
 
 def describe_message(size: int, dtype: Any, parameters: int) -> tuple[str, int]:
@@ -504,6 +548,13 @@ def _round_up(number: Any) -> jax.Array:
 def promote_dtypes(first: Any, second: Any) -> Any:
     """Return the dtype that can hold two arrays, which may be random keys."""
     return second.dtype if hasattr(first, "dtype") and first.dtype == second.dtype else jnp.result_type(first, second)
+
+
+def map_arrays(function: Callable, x: Any, *others: Any) -> Any:
+    """Apply a function to an array, or to each array of a dictionary, and to the same entry of the `others`."""
+    if isinstance(x, Mapping):
+        return {name: function(x[name], *(other[name] for other in others)) for name in x}
+    return function(x, *others)
 
 
 def _to_float(x: jax.Array) -> jax.Array:

@@ -17,13 +17,15 @@ from ddjax.experiments.construction.factory import Hyperparameters, for_paramete
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
-from ddjax.mixing import COMPRESSORS, MIXERS
-from ddjax.mixing.base import payload_shape
+from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
+from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
+from ddjax.mixing.per_layer import sees_shapes
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
-from ddjax.types import Problem, working_dtype
+from ddjax.types import Problem, PyTree, working_dtype
 
 _PROBED_NUMBERS = 2**18
+_TOLERATED_EXCESS, _FEWEST_EXCHANGES = 5, 20
 
 
 class _Probe(NamedTuple):
@@ -46,22 +48,25 @@ def choose_choco_steps(
     population = functools.cache(build_population)
 
     def probe(quantity: str, compressor: str) -> _Probe:
+        built = _build_compressor(quantity, compressor)
         if quantity == "parameters":
-            shape = max((payload_shape(device.params) for device in population().shapes), key=math.prod)
-        else:
-            examples = problem.reference.shape[0]
-            shape = min(settings.reference_batch_size or examples, examples), population().outputs_count(problem)
-        return _probe_compressor(compressor or MIXERS["choco"].usual[quantity]["compressor"], shape)
+            return probe_compressor(built, find_largest_model(population()))
+        examples = problem.reference.shape[0]
+        shape = 1, min(settings.reference_batch_size or examples, examples), population().outputs_count(problem)
+        return probe_compressor(built, jax.ShapeDtypeStruct(shape, working_dtype()))
 
     changes: dict[str, Any] = {}
     if entry.parameter_mixer in values and _lacks_step("parameters", second := for_parameters(settings)):
         step = _estimate_stable_step(probe("parameters", second.compressor), topology)
+        step += _estimate_slack(second.compressor, settings.rounds / settings.parameters_every)
         changes[entry.parameter_mixer] = _as_setting(step)
     # Dual distillation is designed around signs with the step size 1.
     sends_signs_of_logits = entry.mixes == "logits" and settings.compressor in ("", "sign")
     if _lacks_step(entry.mixes, settings) and not sends_signs_of_logits:
         measured = probe(entry.mixes, settings.compressor)
         step = _estimate_stable_step(measured, topology, entry.traits)
+        if entry.mixes == "parameters" and not entry.traits & {"corrects_drift", "global_momentum"}:
+            step += _estimate_slack(settings.compressor, settings.rounds)
         # The pull toward a device's own soft decisions damps the effect of stale copies, but not that of noise.
         if settings.consensus_step_size_schedule == "constant" and measured.energy < 1:
             step += values["consensus_step_size"] / 2
@@ -75,6 +80,21 @@ def choose_choco_steps(
     return changes
 
 
+def _build_compressor(quantity: str, spec: str) -> Compressor:
+    return COMPRESSORS.parse(spec or MIXERS["choco"].usual[quantity]["compressor"]).build()
+
+
+def _estimate_slack(spec: str, exchanges: float) -> float:
+    """Return by how much a compressor of low rank may exceed the stable step size, in a run with so many exchanges.
+
+    Trained layers change in a few directions, which such a compressor sends at once. An unstable step must first
+    excite all the others, and that takes a number of exchanges in inverse proportion to the excess.
+    """
+    if not sees_shapes(_build_compressor("parameters", spec)):
+        return 0.0
+    return _TOLERATED_EXCESS / max(exchanges, _FEWEST_EXCHANGES)
+
+
 def _lacks_step(quantity: str, settings: Settings) -> bool:
     choco = MIXERS.own["choco"]
     return quantity in choco.usual and MIXERS.parse(settings.mixing).entry is choco and not settings.choco_step_size
@@ -85,9 +105,18 @@ def _as_setting(step: float) -> dict[str, float]:
     return {"choco_step_size": min(1.0, float(f"{step:.2g}"))}
 
 
-def _probe_compressor(spec: str, shape: tuple[int, ...]) -> _Probe:
-    compressor = COMPRESSORS.parse(spec).build()
-    compressor.message_bytes(shape)  # refuses an unsuitable shape
+def find_largest_model(population: Population) -> PyTree:
+    """Return the shapes `[N, …]` of the parameters of the architecture that has the most."""
+    return max((device.params for device in population.shapes), key=lambda params: math.prod(payload_shape(params)))
+
+
+def probe_compressor(compressor: Compressor, values: PyTree) -> _Probe:
+    """Compress random messages with the shapes of `values` `[N, …]`; of several layers, the worst one counts."""
+    compressed_bytes(compressor, values)  # refuses an unsuitable shape
+    return min(_probe_shape(compressor, shape) for shape in {*list_compressed_shapes(compressor, values)})
+
+
+def _probe_shape(compressor: Compressor, shape: tuple[int, ...]) -> _Probe:
     count = math.ceil(_PROBED_NUMBERS / math.prod(shape))
     # Error feedback removes the largest entries first, so the differences are closer to uniform than to Gaussian.
     x = np.random.default_rng(0).uniform(-1, 1, (count, *shape))

@@ -593,4 +593,6 @@ def _runs_users_code(settings: Settings) -> bool:
     fields = builtin_fields(Settings)
     names = ("algorithm", "consensus", "mixing", "liars", "compressor", "client_selection")
     specs = [(cast(Registry, fields[name].registry), spec) for name in names if (spec := getattr(settings, name))]
+    if bound_objects(settings.compressor):  # which may stand behind `per_layer`
+        return True
     return any((entry := registry.parse(spec).entry) is not registry.own.get(entry.name) for registry, spec in specs)

@@ -65,6 +65,7 @@ from ddjax.mixing.checks import largest_step_size
 from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
+from ddjax.mixing.per_layer import unwrap_layers
 from ddjax.mixing.registry import FAULTS
 from ddjax.models import by_name, micro_batch_for
 from ddjax.models.build import Constructor
@@ -145,6 +146,8 @@ def _build_mixer(mixes: str, mixing: str, compressor: str, settings: Settings, v
     choice = MIXERS.parse(mixing)
     compressor = compressor or choice.entry.usual.get(mixes, {}).get("compressor", "")
     codec = _build_compressor(compressor)
+    if codec and mixes != "parameters":
+        codec = unwrap_layers(codec)
     # Each built-in mixer that takes a compressor has error feedback.
     is_renewed = mixes != "parameters" and "new_inputs" in ALGORITHMS.parse(settings.algorithm).entry.traits
     checked = codec if is_renewed or not MIXERS.is_builtin(choice.entry.name) else require_contraction(codec)
@@ -439,18 +442,23 @@ def build_algorithm(
     devices = build_population(resolved, problem, outputs, groups, values, senders, black, options)
     steps = devices.steps_per_round(problem.private_indices.shape[1])
     arguments = _factory_arguments(resolved, problem, values, steps, server_tree)
+    mixers = {}
     if _exchanges_parameters(resolved):
         specs = settings.parameter_mixing or settings.mixing, settings.parameter_compressor or settings.compressor
         second = _build_mixer("parameters", *specs, settings, {**values, **values[entry.parameter_mixer]})
+        mixers["parameters"] = second
         arguments[entry.parameter_mixer] = senders.through(second)
     first = build_mixer(entry.mixes, settings, values)
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
     if first and "compressed" in first.traits and devices.groups[0].learner.starts:
         raise InputError("with device_starts, messages can be compressed only by --mixing=choco or by a method")
-    mixers = [senders.through(first, decisions)] if first else []
+    positional: list[Any] = [devices]
+    if first:
+        mixers[entry.mixes] = first
+        positional.append(senders.through(first, decisions))
     choice = ALGORITHMS.parse(settings.algorithm)._replace(entry=entry)
-    _check_arguments(choice.entry.build, devices, *mixers, *choice.arguments, **arguments)
-    built = choice.build(devices, *mixers, **arguments)
+    _check_arguments(choice.entry.build, *positional, *choice.arguments, **arguments)
+    built = choice.build(*positional, **arguments)
     for supplied, applied, default in zip(options, find_server_options(built), ServerOptions(), strict=True):
         if supplied not in (applied, default):
             raise NotAVariantError(f"{entry.name} does not apply the settings that build_fedavg gets from a run")
@@ -458,7 +466,7 @@ def build_algorithm(
         built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
-    evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
+    evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest, "_mixers": mixers}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
     if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(_average_model, devices, senders.honest)

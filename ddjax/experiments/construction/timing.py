@@ -12,6 +12,7 @@ from ddjax.algorithms.consensus.dry_runs import DryRuns, RuleOutline
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
 from ddjax.backend.footprint import matmul_flops
 from ddjax.backend.mistakes import explain_mistakes
+from ddjax.experiments.construction.factory import build_mixer, collect_hyperparameters
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import Profile
 from ddjax.experiments.options.resolution import ResolvedSettings, select_entry
@@ -62,8 +63,11 @@ def _outline_consensus(resolved: ResolvedSettings, problem: Problem, population:
     parameters[STEP_SIZE] = settings.consensus_step_size or 0.5  # the default depends on the graph, but is never 0
     size = len(problem.reference)
     count = min(settings.reference_batch_size or size, size)
+    mixer = build_mixer(entry.mixes, settings, collect_hyperparameters(resolved))
     with explain_mistakes():
-        return DryRuns(rule, population, count, settings.mixing == "server").outline(parameters, problem)
+        return DryRuns(rule, population, count, mixer is not None and "central" in mixer.traits).outline(
+            parameters, problem
+        )
 
 
 def stage_order(resolved: ResolvedSettings, rule: RuleOutline | None = None) -> tuple[str, ...]:

@@ -19,7 +19,7 @@ from ddjax.experiments.formatting.units import format_bytes
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import COMPRESSORS, MIXERS
-from ddjax.mixing.compression import has_trait, shrinks_messages
+from ddjax.mixing.compression import is_for_classes
 from ddjax.mixing.predictions import ANSWER_BITS
 from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
@@ -27,7 +27,6 @@ from ddjax.simulation import Simulation
 from ddjax.simulation.accounting import LOST
 from ddjax.types import MISSED, Traffic, working_dtype
 
-_SAMPLE, _LARGE_ERROR = 1000, 0.05  # length of a test message, and relative squared error that deserves a note
 _GATHERED = {
     ROW: "per row of {array} that devices send, {compression}",
     MASK: "a bit per example, which says whether its row of {array} is sent",
@@ -85,26 +84,6 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
             if kind.partition(FURTHER_ARRAY)[0] not in (ROW, MASK, EXTRA):  # which are only parts of a message
                 content += f"; {compare_with_model_size(count, model)}"
             yield f"message    {_format_message_size(count)} {text}: {content}"
-    if _lacks_error_feedback(experiment):
-        compressor, mixing = experiment.resolved.settings.compressor, experiment.resolved.settings.mixing
-        mixers = ", ".join(entry.name for entry in MIXERS.entries() if "compressor" in entry.settings.values())
-        condition = "" if shrinks_messages(COMPRESSORS.parse(compressor).build()) else ", if it is contractive"
-        yield (
-            f"note       {mixing} has no error feedback, so the compression error of {compressor} costs accuracy; "
-            f"these mixers compensate for it{condition}: {mixers}"
-        )
-
-
-def _lacks_error_feedback(experiment: Experiment) -> bool:
-    """Return whether parameters are compressed with a large error by a mixer that has no error feedback."""
-    entry, settings, used = experiment.resolved
-    if entry.mixes != "parameters" or "compressor" not in used or not settings.compressor:
-        return False
-    if "compressor" in MIXERS.parse(settings.mixing).entry.settings.values():
-        return False
-    x = jax.random.normal(jax.random.key(0), (_SAMPLE,))
-    error = COMPRESSORS.parse(settings.compressor).build().compress(jax.random.key(1), x) - x
-    return float((error**2).sum() / (x**2).sum()) > _LARGE_ERROR
 
 
 def _format_message_size(count: int) -> str:
@@ -176,7 +155,7 @@ def _find_sent_array(experiment: Experiment, number: str) -> SentArray | None:
 
 
 def _compresses_classes(spec: str) -> bool:
-    return bool(spec) and has_trait(COMPRESSORS.parse(spec).build(), "for_classes")
+    return bool(spec) and is_for_classes(COMPRESSORS.parse(spec).build())
 
 
 def compare_with_model_size(count: int, model: int) -> str:

@@ -24,6 +24,7 @@ from flax import linen, nnx
 from ddjax.experiments.options.identity import is_option, read_fields, read_user_module
 from ddjax.experiments.options.libraries import is_library, is_library_file, walk_code
 from ddjax.experiments.options.objects import read_arrays
+from ddjax.mixing.declared import strip_declaration
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.recognition import find_library, is_pair, is_torch
 from ddjax.registry import Entry, Registry
@@ -130,7 +131,9 @@ class _Walk:
         elif isinstance(value, functools.partial):
             parts = [value.func, value.args, value.keywords]
         elif isinstance(value, Mapping | list | tuple):
-            parts = [*(value.items() if isinstance(value, Mapping) else _drop_later_fields(value))]
+            parts = [
+                *(value.items() if isinstance(value, Mapping) else map(strip_declaration, _drop_later_fields(value)))
+            ]
         elif is_torch(value):
             parts = [type(value), repr(value), value.state_dict()]
         elif isinstance(value, jax.Array) and jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key):
@@ -328,9 +331,9 @@ class _ContentWalk(_ConfigurationWalk):
 
 def _read_cell(cell: types.CellType) -> Any:
     """Return a variable that a function has captured, without the wrapper that ddjax has since put around it."""
-    value = cell.cell_contents
+    value = strip_declaration(cell.cell_contents)
     if isinstance(value, types.FunctionType) and value.__globals__.get("__name__") == "ddjax.backend.precision":
-        return inspect.getclosurevars(value).nonlocals.get("function", value)
+        return strip_declaration(inspect.getclosurevars(value).nonlocals.get("function", value))
     return value
 
 

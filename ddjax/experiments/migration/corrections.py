@@ -102,6 +102,15 @@ def _rounds_predictions_coarsely(run: Mapping[str, Any]) -> bool:
     return bool(run["algorithm"] in names and is_coarse and run["mixing"] != "choco")
 
 
+def _corrects_answers_twice(run: Mapping[str, Any]) -> bool:
+    """Return whether the mixer `server` compressed parameters for devices that had received different means."""
+    entry = ALGORITHMS.own.get(run["algorithm"].partition(":")[0])
+    if run["mixing"] != "server" or not run["compressor"] or (entry and entry.mixes != "parameters"):
+        return False
+    is_random = re.match("random_k|qsgd", run["compressor"])
+    return bool(is_random or run["message_loss"] or run["churn"] or run["participation"] < 1)
+
+
 def _attacks_own_rule(run: Mapping[str, Any]) -> bool:
     return bool(run["liars"] and run["consensus"] and run["consensus"] not in CONSENSUS.own)
 
@@ -331,6 +340,13 @@ _CORRECTIONS[10] = [
         lambda runs: any(map(_attacks_own_rule, runs)),
         "if its consensus rule sends other arrays than soft decisions, attackers forged them as if they were "
         "probabilities, which can make the rule look robust",
+    ),
+]
+_CORRECTIONS[11] = [
+    (
+        lambda runs: any(map(_corrects_answers_twice, runs)),
+        "if its compressor is coarse, the mixer server corrected the errors of its answers twice, which could make "
+        "the models diverge",
     ),
 ]
 

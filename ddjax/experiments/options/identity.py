@@ -28,6 +28,7 @@ import numpy as np
 
 from ddjax.experiments.options import libraries
 from ddjax.experiments.options.libraries import is_library, is_library_file
+from ddjax.mixing.declared import strip_declaration
 from ddjax.models.recognition import is_torch
 from ddjax.registry import Entry, Registry
 
@@ -148,6 +149,7 @@ class _Walk:
             self.definitions.add(name)
 
     def _visit_value(self, value: Any, part: str) -> None:
+        value = strip_declaration(value)
         if isinstance(value, enum.Enum):
             self._visit_items([type(value).__name__, value.name, value.value], part)
         elif isinstance(value, np.generic):

@@ -1,5 +1,6 @@
 """Display names of algorithms, datasets and experimental conditions, as they are written in papers."""
 
+import re
 from pathlib import PurePath
 from typing import Any
 
@@ -66,14 +67,22 @@ def _title_part(text: str) -> str:
 
 def _title_component(registry: Registry, spec: str) -> str:
     """Return the title of a built-in entry with its arguments, such as `random 4-regular`; empty if it has none."""
-    title = getattr(registry.own.get(spec.partition(":")[0]), "title", "")
+    name, *texts = spec.split(":")
+    title = getattr(registry.own.get(name), "title", "")
+    title = re.sub(r"[][]" if len(texts) == title.count("{}") else r"\[.*\]", "", title)
     try:
         arguments = registry.parse(spec).arguments if title else ()
     except InputError:  # such as a formula
-        return title.format(*texts) if len(texts := spec.split(":")[1:]) == title.count("{}") else ""
+        return title.format(*texts) if len(texts) == title.count("{}") else ""
     if registry is COMPRESSORS:
-        return title.format(*(f"{100 * x:g}%" if x < 1 else f"{x:.0f}" for x in arguments))
+        return title.format(*map(_title_compressor_argument, arguments))
     return title.format(*(f"{x:g}" if isinstance(x, float) else x for x in arguments))
+
+
+def _title_compressor_argument(value: float | str) -> str:
+    if isinstance(value, str):
+        return _title_component(COMPRESSORS, value) or value
+    return f"{100 * value:g}%" if value < 1 else f"{value:.0f}"
 
 
 def value_title(name: str, value: str, flag: str = "") -> str:

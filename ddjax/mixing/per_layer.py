@@ -1,0 +1,108 @@
+"""Compression of each array of a model on its own."""
+
+import dataclasses
+import math
+import re
+from collections.abc import Callable
+from typing import Literal, get_args
+
+import jax
+
+from ddjax.errors import InputError, unknown_name_error
+from ddjax.mixing.compression import COMPRESSORS, Compressor, replace_compress
+from ddjax.registry import Argument, TitledEntry
+from ddjax.types import PyTree
+
+Shape = tuple[int, ...]
+View = Literal["vectors", "arrays", "matrices"]
+_OUTPUTS_FIRST = re.compile(r"(^|\.)weight(_[a-z]+)?(\.|$)")  # the names of kernels in PyTorch and Equinox
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _PerLayer:
+    """A function `compress` that gets the arrays of a message one at a time, in the form that `view` names."""
+
+    compress: Callable[[jax.Array, jax.Array], jax.Array]
+    view: View
+
+    def __call__(self, key: jax.Array, x: jax.Array) -> jax.Array:
+        return self.compress(key, x)
+
+
+def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
+    """Apply a compressor to each array of a model, with its own random key, instead of to one vector of all of them.
+
+    A message costs the sum of the bytes of its arrays. Soft decisions `[b, K]` are a single array, and keep their
+    shape.
+
+    Args:
+      compressor: compression of one array.
+      view: what the compressor gets: flat `vectors`; `arrays` with their own shapes; or `matrices`, in which an array
+        with more than two axes is reshaped to two, and a vector stays a vector. One side of such a matrix is the axis
+        of the output channels. That is the first axis of an array named `weight`, as in PyTorch, and otherwise the last
+        axis, as in Flax.
+
+    Raises:
+      InputError: the view is unknown.
+
+    Examples:
+      >>> signs = ddjax.mixing.per_layer.per_layer(ddjax.mixing.compression.sign())
+      >>> model = {"kernel": jnp.zeros((4, 64, 10)), "bias": jnp.zeros((4, 10))}
+      >>> ddjax.server(signs).message_bytes(model, 1).up  # 80 and 2 bytes of signs, and two scales
+      {'value': 90}
+    """
+    if view not in get_args(View):
+        raise unknown_name_error("view", view, get_args(View))
+    if not isinstance(compressor, Compressor):
+        raise InputError(f"per_layer takes a Compressor, got a {type(compressor).__name__}")
+    if get_view(compressor):
+        return compressor
+    return replace_compress(compressor, _PerLayer(compressor.compress, view))
+
+
+def get_view(compressor: Compressor) -> View | None:
+    """Return the `view` of `per_layer`; `None` for a compressor that gets a whole message."""
+    return compressor.compress.view if isinstance(compressor.compress, _PerLayer) else None
+
+
+def sees_shapes(compressor: Compressor) -> bool:
+    """Return whether a compressor gets each array with its axes, as it must to exploit a low rank."""
+    return get_view(compressor) in ("arrays", "matrices")
+
+
+def unwrap_layers(compressor: Compressor) -> Compressor:
+    """Undo the default view of `per_layer`, which does nothing to a message that is a single array."""
+    function = compressor.compress
+    if isinstance(function, _PerLayer) and function.view == "vectors":
+        return replace_compress(compressor, function.compress)
+    return compressor
+
+
+def matrix_shape(name: str, shape: Shape) -> Shape:
+    """Return the shape of the parameter with this dotted name in the view `matrices`."""
+    if len(shape) <= 2:
+        return shape or (1,)
+    if _OUTPUTS_FIRST.search(name):
+        return shape[0], math.prod(shape[1:])
+    return math.prod(shape[:-1]), shape[-1]
+
+
+def list_layer_shapes(view: View, x: PyTree) -> list[Shape]:
+    """Return the shapes in which a compressor gets the arrays of one device, given those of all devices, `[N, …]`."""
+    leaves = jax.tree.leaves_with_path(x)
+    if view == "matrices":
+        return [matrix_shape(_name_path(path), leaf.shape[1:]) for path, leaf in leaves]
+    if view == "arrays" or len(leaves) == 1:
+        return [leaf.shape[1:] for _, leaf in leaves]
+    return [(math.prod(leaf.shape[1:]),) for _, leaf in leaves]
+
+
+def _name_path(path: tuple) -> str:
+    return ".".join(re.findall(r"\w+", jax.tree_util.keystr(path)))
+
+
+def _build_from_spec(spec: str) -> Compressor:
+    return per_layer(COMPRESSORS.parse(spec).build())
+
+
+COMPRESSORS.add(TitledEntry("per_layer", _build_from_spec, (Argument("SPEC"),), title="layer-wise {}"))
