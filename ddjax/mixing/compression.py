@@ -57,7 +57,7 @@ class _Unbiased(Compressor):
     contracts: Callable[[int], bool]
     unchecked: Compressor | None = None
 
-    def _replace(self, **changes: Any) -> "_Unbiased":  # type: ignore[misc]
+    def _replace(self, **changes: Any) -> "_Unbiased":
         copy = super()._replace(**changes)
         if copy.compress is self.compress:
             vars(copy).update(vars(self))

@@ -58,7 +58,7 @@ def server(compressor: Compressor | None = None) -> Mixer:
             )
             answer = jax.tree.map(jnp.subtract, average(jax.tree.map(jnp.add, last, sent)), last)
             if last_mean is not None:
-                # If the devices' last means differ, `answer` already corrects them; their own residuals would do it twice.
+                # If the last means differ, `answer` already corrects that; a residual per device would do so again.
                 first = jax.tree.map(lambda leaf: leaf[:1], server_residual)
                 server_residual = add(first, average(subtract(server_residual, first)))  # exact if all are equal
             answer, server_residual = compress_with_error_feedback(compressor, down_key, answer, server_residual)

@@ -363,6 +363,7 @@ def test_the_baselines_call_all_their_broadcasts(name):
     entry = ALGORITHMS[name]
     (method,) = entry.build.args
     parameters = {argument: 0.5 for argument in entry.settings if not argument.startswith("_")}
+    parameters |= {argument: parameter.default for argument, parameter in entry.declared.items()}
     outline = run_dry(method, (N, P), Sampling(1, 0, True), None, parameters, 2)
     assert (outline.inferred, outline.is_certain) == ([], True)
 

@@ -1,5 +1,7 @@
 """Compressors: unbiased or contracting as their papers say, and as many bytes as their payload has."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -131,11 +133,11 @@ def test_bytes_of_a_message(spec, shape, size):
 
 
 @pytest.mark.parametrize(
-    "spec", [f"{entry.name}:2" if entry.arguments else entry.name for entry in COMPRESSORS.entries()]
+    "spec", [entry.usage.replace("[", "").replace("]", "").replace("SPEC", "sign") for entry in COMPRESSORS.entries()]
 )
 def test_nothing_stays_nothing(spec):
     """Of zero everywhere a receiver makes zero."""
-    np.testing.assert_array_equal(compress(spec, np.zeros((4, 5))), 0)
+    np.testing.assert_array_equal(compress(re.sub("[A-Z]+", "2", spec), np.zeros((40, 50))), 0)
 
 
 @pytest.mark.parametrize(

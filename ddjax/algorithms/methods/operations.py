@@ -23,6 +23,7 @@ from ddjax.types import PyTree, working_dtype
 
 COMPRESSED = "compressed "  # prefix of the kind of a message that the run's compressor has compressed
 Kind = tuple[str, str]  # the direction of a message, which is a field of `Traffic`, and its description
+Message = jax.Array | Mapping[str, jax.Array]
 Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation stands
 # Relative error up to which a number of steps counts as an integer. Constants such as L and μ are computed numerically,
 # possibly from data in float32.
@@ -207,7 +208,7 @@ class Operations:
         """Apply the proximal operator of `step_size · l1_penalty · ‖x‖₁`; without that penalty, return `x`."""
         return soft_threshold(x, step_size * self._l1_penalty)
 
-    def mix(self, x: jax.Array, *arrays: jax.Array, mask: Any = None, senders: Any = None) -> Any:
+    def mix(self, x: Message, *arrays: Message, mask: Any = None, senders: Any = None) -> Any:
         """Send `x` `[N, …]` to the neighbours, and return `W x` for the mixing matrix `W` of this round.
 
         Further `arrays` travel in the same communication, and the result is then a tuple.
@@ -222,7 +223,7 @@ class Operations:
         self._count_communication(True if mask is None and senders is None else links.any())
         return self._send("peer", (x, *arrays), links, lambda x: multiply(_fill(senders, _to_float(x), 0)))
 
-    def upload(self, x: jax.Array, *arrays: jax.Array, mask: Any = None, fill: float | None = None) -> Any:
+    def upload(self, x: Message, *arrays: Message, mask: Any = None, fill: float | None = None) -> Any:
         """Send `x` `[N, …]` to the server, and return its mean over the senders; `arrays` are as in `mix`.
 
         The mean is zero if the `mask` is empty. With `fill`, the mean is over all `N` devices, and those outside the
@@ -237,7 +238,7 @@ class Operations:
         self._count_communication(True if mask is None else mask.any())
         return self._send("up", (x, *arrays), mask, receive)
 
-    def broadcast(self, x: jax.Array, *arrays: jax.Array, mask: Any = None) -> Any:
+    def broadcast(self, x: Message, *arrays: Message, mask: Any = None) -> Any:
         """Send the server's `x` `[…]` to the devices, and return `[N, …]`; this adds bytes, but no communication.
 
         The rows outside the `mask` are zero, and `arrays` are as in `mix`.
@@ -246,7 +247,7 @@ class Operations:
         size = self._shape[0]
         return self._send("down", (x, *arrays), mask, lambda x: _fill(mask, jnp.broadcast_to(x, (size, *x.shape)), 0))
 
-    def average(self, x: jax.Array, *arrays: jax.Array, mask: Any = None) -> Any:
+    def average(self, x: Message, *arrays: Message, mask: Any = None) -> Any:
         """Upload `x` `[N, …]`, and broadcast its mean; devices outside the `mask` keep their rows.
 
         `arrays` are as in `mix`.
