@@ -1,17 +1,30 @@
-"""The comparison at equal traffic: each algorithm is tuned for several budgets, on three problems."""
+"""The comparison at equal traffic: each algorithm is tuned for five budgets, on four problems.
 
+Within a budget, an algorithm has four trials: two ways to spend the bytes, and two variations of the better one.
+"""
+
+import dataclasses
+import functools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
+import jax
+import numpy as np
+import optax
 import pandas as pd
 from common import final_by_seed, format_against, format_megabytes, merge_legends, run_once, write_table
 from matplotlib.figure import Figure
 
+import ddjax
+from ddjax.mixing import COMPRESSORS
+from ddjax.mixing.base import compressed_bytes
+from ddjax.models import parse_models
 from ddjax.sweeps.statistics import confidence_interval
 
 STEPS = 400
-BUDGETS = (1.1, 3.3, 16, math.inf)  # MB of all devices together
+SEEDS = 5
+BUDGETS = (0.5, 1.1, 3.3, 16, math.inf)  # MB of all devices together
 # With `reference_dataset`, the private examples do not depend on the size of the reference set.
 SETTINGS = {
     "dataset": "fashion_mnist",
@@ -27,81 +40,178 @@ SETTINGS = {
     "eval_examples": 4000,
     "eval_every": STEPS,
 }
-SGD = [{"learning_rate": [0.05, 0.15, 0.45]}]
-SGD_AND_ADAM = [
-    {"learning_rate": [0.05]},
-    {"optimizer": "adam", "distillation_weight": 3, "learning_rate": [0.001, 0.003]},
-]
+Choices = dict[str, Any]
 
 
-def make_levels(algorithm: str, columns: str, rows: list[tuple], **fixed: Any) -> list[dict[str, Any]]:
-    """Return the settings of an algorithm for each of the `rows`, which have a value for each of the `columns`."""
-    return [{"algorithm": algorithm, **fixed, **dict(zip(columns.split(), row, strict=True))} for row in rows]
+@dataclasses.dataclass(frozen=True)
+class Contestant:
+    """An algorithm and its trials.
+
+    Attributes:
+      fixed: its settings before any variation.
+      messages: number of its messages in a round.
+      levels: for each budget, two ways to spend it; `local_steps` is raised until the traffic fits.
+      variations: changes that are tried one after the other on the best trial of a budget.
+    """
+
+    fixed: Choices
+    messages: int
+    levels: Sequence[Sequence[Choices]]
+    variations: Sequence[Choices]
 
 
-def make_one_bit_levels(algorithm: str) -> list[dict[str, Any]]:
-    """Return the settings of an algorithm that sends one bit per parameter, from 400 messages down to two."""
-    rows = [(steps,) for steps in (1, 2, 5, 10, 25, 50, 100, 200)]
-    return make_levels(algorithm, "local_steps", rows, compressor="sign")
+def parse_levels(columns: str, *budgets: Sequence[tuple]) -> list[list[Choices]]:
+    """Give the values of each level the names in `columns`."""
+    return [[dict(zip(columns.split(), row, strict=True)) for row in rows] for rows in budgets]
 
 
-PREDICTIONS = "reference_size reference_batch_size local_steps compressor"
-PAPER = [(32, 8, 1, "bits:1"), (48, 48, 5, "bits:1"), (128, 16, 1, "bits:2"), (128, 64, 4, "bits:2")]
-PAPER += [(256, 64, 1, "bits:3"), (512, 128, 4, "bits:3"), (512, 128, 1, "bits:4"), (1024, 256, 1, "bits:2")]
-STUDENT = [(32, 32, 4, "bits:4"), (48, 48, 10, "bits:4"), (96, 96, 4, "bits:4"), (128, 128, 10, "bits:6")]
-STUDENT += [(256, 128, 4, "uint8"), (256, 256, 10, "uint8"), (512, 128, 2, "uint8"), (512, 256, 4, "uint8")]
-DUAL = [(32, 32, 2, "sign"), (56, 56, 10, "sign"), (128, 128, 4, "sign"), (200, 200, 16, "sign")]
-DUAL += [(200, 200, 4, "sign"), (200, 200, 1, "sign"), (512, 512, 4, "sign"), (512, 256, 1, "sign")]
-DSGD = [(steps, compressor) for steps in (1, 5, 25, 100) for compressor in ("uint8", "bits:4")]
-FEDDF = [(steps, compressor) for steps in (5, 25, 50, 200) for compressor in ("uint8", "sign")]
-# Every algorithm has eight levels of traffic, and three settings of the optimizer for each level.
+def list_rates(*rates: float) -> list[Choices]:
+    """Return a variation for each learning rate."""
+    return [{"learning_rate": rate} for rate in rates]
+
+
+GRAPH, TREE, SERVER = 64, 30, 32
+PREDICTIONS = "reference_size reference_bits reference_batch_size compressor local_steps"
+PAPER = parse_levels(
+    PREDICTIONS,
+    [(96, 1, 16, "bits:2", 4), (48, 2, 48, "bits:2", 10)],
+    [(128, 2, 32, "bits:2", 4), (256, 1, 64, "bits:2", 8)],
+    [(256, 2, 64, "bits:2", 2), (192, 2, 128, "bits:3", 5)],
+    [(512, 4, 128, "bits:3", 1), (1024, 2, 256, "bits:2", 2)],
+    [(1024, 0, 256, "bits:4", 1), (1024, 0, 256, "bits:2", 1)],
+)
+STUDENT = parse_levels(
+    PREDICTIONS,
+    [(128, 1, 48, "bits:4", 10), (96, 1, 96, "bits:4", 20)],
+    [(256, 1, 96, "bits:4", 10), (128, 2, 64, "bits:4", 8)],
+    [(512, 1, 128, "bits:4", 4), (384, 2, 192, "bits:4", 8)],
+    [(1024, 2, 128, "uint8", 4), (1024, 4, 256, "uint8", 10)],
+    [(2048, 0, 128, "uint8", 4), (2048, 0, 256, "uint8", 5)],
+)
+DUAL = parse_levels(
+    PREDICTIONS,
+    [(128, 1, 64, "sign", 8), (64, 2, 64, "sign", 8)],
+    [(256, 1, 128, "sign", 8), (128, 2, 128, "sign", 8)],
+    [(256, 2, 256, "sign", 4), (512, 1, 256, "sign", 4)],
+    [(512, 4, 512, "sign", 4), (512, 4, 256, "sign", 1)],
+    [(1024, 0, 256, "sign", 1), (1024, 0, 512, "sign", 2)],
+)
+PARAMETERS = parse_levels(
+    "compressor local_steps",
+    [("low_rank:2:3", 1), ("low_rank:1:3", 1)],
+    [("low_rank:2:3", 1), ("low_rank:1:3", 1)],
+    [("low_rank:2:3", 1), ("low_rank:4:3", 1)],
+    [("low_rank:4:4", 1), ("sign", 1)],
+    [("identity", 1), ("identity", 5)],
+)
+# A linear model has only ten rows, so its signs are almost as small as its factors.
+LINEAR = [[first, second | {"compressor": "sign"}] for first, second in PARAMETERS[:-1]] + PARAMETERS[-1:]
+# FedDF's server trains in every round, so more rounds would exceed the CPU time of the comparison.
+FUSED = parse_levels(
+    "compressor local_steps",
+    [("low_rank:2:3", 10), ("low_rank:1:3", 10)],
+    [("low_rank:2:3", 10), ("low_rank:1:4", 10)],
+    [("low_rank:4:4", 10), ("low_rank:8:3", 10)],
+    [("low_rank:16:4", 10), ("sign", 10)],
+    [("identity", 10), ("identity", 5)],
+)
+RATES = list_rates(0.05, 0.45)
 DISTILLATION = {
-    "Distillation, rule of the paper": (make_levels("distillation", PREDICTIONS, PAPER), SGD_AND_ADAM),
-    "Student distillation": (make_levels("student_distillation", PREDICTIONS, STUDENT), SGD),
-    "Dual distillation, 1 bit": (make_levels("dual_distillation", PREDICTIONS, DUAL, mixing="choco"), SGD),
+    "Distillation, rule of the paper": Contestant(
+        {"algorithm": "distillation", "optimizer": "adam", "distillation_weight": 3, "learning_rate": 0.003},
+        GRAPH,
+        PAPER,
+        list_rates(0.001, 0.01),
+    ),
+    "Student distillation": Contestant(
+        {"algorithm": "student_distillation", "learning_rate": 0.1}, TREE, STUDENT, list_rates(0.04, 0.25)
+    ),
+    "Dual distillation": Contestant(
+        {"algorithm": "dual_distillation", "mixing": "choco", "learning_rate": 0.15}, GRAPH, DUAL, RATES
+    ),
 }
 RIVALS = {
-    "D-SGD": (make_levels("dsgd", "local_steps compressor", DSGD), SGD),
-    "CHOCO-SGD, 1 bit": (make_one_bit_levels("choco"), SGD),
-    "All-reduce, 1 bit": (make_one_bit_levels("tree_dsgd"), SGD),
-    "FedDF": (make_levels("compressed_feddf", "local_steps compressor", FEDDF), SGD),
-    "FedAvg per architecture, 1 bit": (make_one_bit_levels("fedavg_per_architecture"), SGD),
+    "CHOCO-SGD": Contestant({"algorithm": "choco", "learning_rate": 0.15}, GRAPH, PARAMETERS, RATES),
+    "All-reduce": Contestant({"algorithm": "tree_dsgd", "learning_rate": 0.15}, TREE, PARAMETERS, RATES),
+    "FedDF": Contestant(
+        {"algorithm": "compressed_feddf", "reference_size": 4000, "reference_batch_size": 256, "learning_rate": 0.1},
+        SERVER,
+        FUSED,
+        [{"learning_rate": 0.2}, {"reference_batch_size": 1024}],
+    ),
+    "FedAvg per architecture": Contestant(
+        {"algorithm": "fedavg_per_architecture", "learning_rate": 0.15}, SERVER, PARAMETERS, RATES
+    ),
 }
 NAMES = [*DISTILLATION, *RIVALS]
-COLORS = "#0072B2", "#009E73", "#CC79A7", "#000000", "#D55E00", "#E69F00", "#56B4E9", "#777777"
+COLORS = "#0072B2", "#009E73", "#CC79A7", "#D55E00", "#000000", "#E69F00", "#777777"
+DIFFERENT = ["linear", *(f"mlp_{width}" for width in range(32, 161, 16))]
+DIFFERENT += [f"mlp_{width}_64" for width in range(48, 129, 16)]
 PROBLEMS = {
-    "linear models": ("linear", NAMES[:6]),
-    "MLPs": ("mlp_128", [*NAMES[:2], *NAMES[3:6]]),
-    "four architectures": ("linear:4+mlp_32:4+mlp_64_64:4+mlp_128:4", [*NAMES[:2], *NAMES[6:]]),
+    "equal linear models": ("linear", NAMES[:5]),
+    "equal MLPs": ("mlp_128", [*NAMES[:2], *NAMES[3:5]]),
+    "four architectures": ("linear:4+mlp_32:4+mlp_64_64:4+mlp_128:4", [*NAMES[:2], *NAMES[5:]]),
+    "16 architectures": ("+".join(f"{model}:1" for model in DIFFERENT), [*NAMES[:2], NAMES[5]]),
 }
 
 
-def run_final(models: str, settings: dict[str, Any], **choices: Any) -> pd.DataFrame:
+@functools.cache
+def count_model_bytes(model: str, compressor: str) -> int:
+    """Return the size of a message with the parameters of a model."""
+    learner = ddjax.supervised_learner(ddjax.build_model(model, (28, 28), 10), optax.identity())
+    params = jax.eval_shape(jax.vmap(learner.init), jax.random.split(jax.random.key(0), 1)).params
+    return compressed_bytes(COMPRESSORS.parse(compressor).build(), params)
+
+
+def fit_level(models: str, contestant: Contestant, level: Choices, budget: float) -> Choices:
+    """Return the level with the fewest local steps at which its traffic fits the budget."""
+    once = 0.0
+    if "reference_bits" in level:
+        size = COMPRESSORS.parse(level["compressor"]).build().message_bytes((level["reference_batch_size"], 10))
+        once = 16 * (2 + level["reference_size"] * 784 * (level["reference_bits"] or 8) / 8)
+    else:
+        size = np.mean([count_model_bytes(model, level["compressor"]) for model, _ in parse_models(models, 16)])
+    candidates = (steps for steps in range(level["local_steps"], STEPS + 1) if STEPS % steps == 0)
+    steps = next(n for n in candidates if once + STEPS // n * contestant.messages * size <= 1e6 * budget)
+    return level | {"local_steps": steps}
+
+
+def run_final(models: str, settings: Choices, **choices: Any) -> pd.DataFrame:
     """Return the last evaluation of each run that has finished."""
     rounds = STEPS // settings["local_steps"]
     results = run_once(**SETTINGS | settings, models=models, rounds=rounds, **choices)
     return results[(results["round"] == rounds) & (results.status == "done")]
 
 
-def run_trials(models: str, name: str) -> Iterator[tuple[float, float, dict[str, Any]]]:
-    """Yield the validation accuracy, the MB and the settings of each trial of an algorithm."""
-    levels, optimizers = (DISTILLATION | RIVALS)[name]
-    for settings in (level | optimizer for level in levels for optimizer in optimizers):
-        for trial in run_final(models, settings, evaluate_on="validation").itertuples():
-            yield trial.accuracy_mean, trial.MB, settings | {"learning_rate": trial.learning_rate}
+def select_trials(models: str, name: str) -> Iterator[tuple[float, float, Choices]]:
+    """Yield each budget, with the validation accuracy and the settings of the best trial that fits it."""
+    contestant = (DISTILLATION | RIVALS)[name]
+    levels = LINEAR if models == "linear" and name in RIVALS else contestant.levels
+
+    def validate(settings: Choices) -> float:
+        accuracy = run_final(models, settings, evaluate_on="validation").accuracy_mean
+        return accuracy.item() if len(accuracy) else 0.0  # a trial may diverge
+
+    selected: list[Choices] = []
+    for budget, ways in zip(BUDGETS, levels, strict=True):
+        best = max((contestant.fixed | fit_level(models, contestant, way, budget) for way in ways), key=validate)
+        for variation in contestant.variations:
+            best = max(best, best | variation, key=validate)
+        selected.append(best)
+        best = max(selected, key=validate)
+        yield budget, validate(best), best
 
 
+@functools.cache
 def run_selected() -> pd.DataFrame:
-    """Test the best trial of each problem, algorithm and budget with three seeds."""
+    """Test the best trial of each problem, algorithm and budget with several seeds."""
     tables = []
     for problem, (models, names) in PROBLEMS.items():
         for name in names:
-            trials = [*run_trials(models, name)]
-            for budget in BUDGETS:
-                if affordable := [trial for trial in trials if trial[1] <= budget]:
-                    validation, _, settings = max(affordable, key=lambda trial: trial[0])
-                    results = run_final(models, settings, seeds=3)
-                    tables.append(results.assign(problem=problem, row=name, budget=budget, validation=validation))
+            for budget, validation, settings in select_trials(models, name):
+                results = run_final(models, settings, seeds=SEEDS)
+                assert (budget >= results.MB).all(), f"{settings} exceeds {budget} MB"
+                tables.append(results.assign(problem=problem, row=name, budget=budget, validation=validation))
     return pd.concat(tables)
 
 
@@ -113,12 +223,11 @@ def equal_traffic() -> None:
         for budget, runs in results.groupby("budget"):
             accuracy = final_by_seed(runs, by="row")
             scores = runs.groupby("row").validation.first()
-            rivals = scores[scores.index.isin(RIVALS)]
-            baseline = (rivals if len(rivals) else scores).idxmax()
+            baseline = scores[scores.index.isin(RIVALS)].idxmax()
             for name in accuracy:
                 cells[name][budget] = format_against(accuracy, name, baseline)
         rows.append([f"**{problem}**", *[""] * len(BUDGETS)])
-        rows += [[name, *(row.get(budget, "–") for budget in BUDGETS)] for name, row in cells.items()]
+        rows += [[name, *(row[budget] for budget in BUDGETS)] for name, row in cells.items()]
     write_table("equal traffic", ["budget", *(f"{format_megabytes(mb)} MB" for mb in BUDGETS[:-1]), "no limit"], rows)
 
 

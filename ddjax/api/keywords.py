@@ -47,6 +47,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     reference_classes: Texts | Sequence[str]
     reference_alpha: Numbers
     reference_known: Numbers
+    reference_bits: Integers
     private_test: Numbers
     new_devices: Numbers
     extra_test: Any

@@ -214,7 +214,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
             f"{path}: there is no column {f'besides {target!r} ' if target else ''}that can be an input"
             + (f" (ignored: {join_names([*roles.ignored])})" if roles.ignored else "")
         )
-    x, category_notes = encode_columns(table, parsed, columns, "test rows")
+    x, category_notes = encode_columns(table, parsed, columns, "test rows", rules=options.rules)
     notes += (*category_notes, *(() if options.unlabeled else target_leak_notes(table, parsed, roles, values)))
     x_train = x.take(train, 0)
     x_test = x.take(test, 0)

@@ -11,7 +11,6 @@ from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.rows import locate_rows
-from ddjax.data.sparse import MATRIX
 from ddjax.phrases import format_count
 from ddjax.types import Problem
 
@@ -33,6 +32,7 @@ class Inputs(TypedDict):
       marks_words: present if linear models and MLPs get the features `mark_words` of token ids. Without it, as in the
         runs of earlier versions, they get `hashed_ngrams`.
       vocabulary_size: number of possible token ids, if the data came as token ids.
+      infers_vocabulary: present if that number follows from the ids or from the models, because the data state none.
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
       documents: present if each text was a file.
       signals: present if each example was a file of numbers, `[time, channels]`.
@@ -57,6 +57,7 @@ class Inputs(TypedDict):
     outputs_by_id: NotRequired[bool]
     marks_words: NotRequired[bool]
     vocabulary_size: NotRequired[int]
+    infers_vocabulary: NotRequired[bool]
     padding: NotRequired[list[Any]]
     documents: NotRequired[bool]
     signals: NotRequired[bool]
@@ -91,13 +92,19 @@ class ExampleCounts(TypedDict):
 
 
 class ReferenceSet(TypedDict):
-    """Metadata of the reference set: its source, how many of its examples each device holds, and its size in bytes."""
+    """Metadata of the reference set: its source, how many of its examples each device holds, and its size in bytes.
+
+    `mismatches` are warnings that its inputs seem to have another scale than the private ones. `bits` is present if
+    its numbers are rounded.
+    """
 
     source: str
     known: int
     labels: bool
     bytes_per_device: int
     bytes_to_distribute: int
+    mismatches: NotRequired[list[str]]
+    bits: NotRequired[int]
 
 
 class Owners(TypedDict):
@@ -133,6 +140,7 @@ class Metadata(TypedDict):
       columns: one dictionary with the fields of `Column` for each column of a table, except the target column.
       standardized: the `Scaling` of the inputs and of the targets, as dictionaries under the keys `inputs` and
         `targets`.
+      typical: the usual values of the inputs, as `describe_typical` records them; absent for token ids.
       examples: numbers of examples.
       reference: the reference set.
       duplicates: number of test examples with the same input and target as a private or reference example.
@@ -161,6 +169,7 @@ class Metadata(TypedDict):
     reference: ReferenceSet
     duplicates: int
     notes: list[str]
+    typical: NotRequired[dict[str, Any]]
     owners: NotRequired[Owners]
     digest: NotRequired[str]
     files: NotRequired[dict[str, str]]
@@ -307,6 +316,7 @@ def collect_notes(
     rows: Rows,
     scaling: Scaling | None,
     evaluated_on: str,
+    sampled: np.ndarray | None,
     unlabeled: np.ndarray | None,
 ) -> Iterator[str]:
     """Yield messages that tell the user about properties of the data that may be unexpected.
@@ -317,13 +327,14 @@ def collect_notes(
       rows: row numbers of the examples that the problem uses.
       scaling: scaling of the inputs; `None` for token ids.
       evaluated_on: `test` or `validation`.
+      sampled: some training inputs before preprocessing; `None` unless they are an array of measurements.
       unlabeled: inputs of the reference set `[R, …]` before preprocessing, if they come from another dataset; otherwise
         `None`.
     """
     yield from dataset.notes
-    if scaling and MATRIX not in dataset.source:
-        yield from reference_notes(scaling, len(problem.reference))
-        yield from scale_notes(dataset.x_train[rows.training[:999]], dataset.x_test[rows.test[:999]])
+    if scaling and sampled is not None:
+        yield from reference_notes(scaling, len(rows.reference))
+        yield from scale_notes(sampled, dataset.x_test[rows.test[:999]])
     if unlabeled is not None:
         contents = {example.tobytes() for example in unlabeled}
         uses = (("private", dataset.x_train, rows.private), (evaluated_on, dataset.x_test, rows.test))

@@ -1,21 +1,25 @@
 """Reading of examples for prediction, testing or a reference set, with the preprocessing of the training data."""
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.backend.remote import find_local_copy
 from ddjax.data.as_given import encode_given_inputs
 from ddjax.data.dataset import Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import join_names
 from ddjax.data.limits import report_memory_errors
 from ddjax.data.load import find_dataset, load_dataset, open_dataset
-from ddjax.data.preprocessing.transform import Preprocessing, describe_unscaled
+from ddjax.data.patterns import is_pattern
+from ddjax.data.preprocessing.tokens import text_attributes
+from ddjax.data.preprocessing.transform import Preprocessing, check_vocabulary, describe_unscaled
 from ddjax.data.readers.folders import open_folder, read_folder
-from ddjax.data.readers.formats import is_table_name
+from ddjax.data.readers.formats import is_table_name, split_suffix
 from ddjax.data.readers.items import to_numpy
 from ddjax.data.readers.listings import list_folder
 from ddjax.data.readers.memory import open_inputs, open_objects
@@ -25,8 +29,10 @@ from ddjax.data.tabular.columns import parse_columns
 from ddjax.data.tabular.encoding import read_target
 from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows
 from ddjax.data.tabular.table import Table, find_target_column, match_ignoring_case, name_by_position
+from ddjax.data.texts import clean_text
 from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
+from ddjax.text_files import read_text
 
 
 class NewExamples(NamedTuple):
@@ -159,6 +165,10 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
         or fitted.inputs.keys() & {"sample_rate", "names", "signals"}
         or dataset.keeps_inputs
     )
+    adapts = options.rules.adapts_reference
+    if adapts and (lines := _read_lines(spec, dataset, options)):
+        texts = unlabeled_dataset(np.array(lines, object))._replace(**text_attributes(lines, [], options))
+        return _adapt_reference(spec, texts, dataset)
     is_folder = _has_text_file_per_example(spec, options)
     if "documents" in fitted.inputs and is_folder:
         return read_folder(options, spec)
@@ -167,7 +177,10 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
             splits = divide_by_split(splits, options)
             options = options._replace(**splits.options)
             examples = splits.readers[splits.training_split()]()
-            if isinstance(examples, Table) or not (tabular or "names" in fitted.inputs):
+            has_names = isinstance(examples, Table) or (adapts and fitted.has_other_names(examples))
+            if has_names or not (tabular or "names" in fitted.inputs):
+                if adapts and isinstance(examples, Examples):
+                    examples = examples._replace(x=_convert_bytes(examples.x, dataset))
                 x, notes, _, missing = fitted.encode(
                     examples.without_empty_rows() if isinstance(examples, Table) else examples, options
                 )
@@ -177,6 +190,8 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     shape = dataset.x_train.shape[1:]
     attributes["image_shape"] = shape if len(shape) > 1 else ()
     reference = load_dataset(spec, **attributes, unlabeled=True)
+    if adapts:
+        reference = _adapt_reference(spec, reference, dataset)
     x, fit_notes = fitted.fit_images(reference.x_train, spec)
     has_other_depth = {x.dtype.name, dataset.x_train.dtype.name} == {"uint8", "uint16"}
     if (fit_notes or has_other_depth) and x.dtype.kind == dataset.x_train.dtype.kind:
@@ -185,6 +200,53 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     if dataset.keeps_inputs:
         return unlabeled_dataset(encode_given_inputs(Examples(spec, reference.x_train), fitted.inputs))
     return reference
+
+
+def _read_lines(spec: str, dataset: Dataset, options: ReadOptions) -> list[str]:
+    """Return the lines of a `.txt` file, if the devices classify texts and the file is no table with their column."""
+    is_text_file = find_dataset(spec).form and split_suffix(os.path.basename(spec))[1] == ".txt"
+    if not (is_text_file and dataset.tokens) or dataset.next_token or is_pattern(spec):
+        return []
+    text = read_text(find_local_copy(spec), ".txt", options.encoding)
+    lines = [line for line in re.split(r"\r\n?|\n", text) if line.strip()]
+    header = {clean_text(name).strip('"').casefold() for name in re.split("[\t,;|]", lines[0])} if lines else set()
+    names = {options.input_key, *(column.name for column in dataset.columns if column.kind == "text")} - {""}
+    return [] if header & {*map(str.casefold, names)} else lines
+
+
+def _adapt_reference(spec: str, reference: Dataset, dataset: Dataset) -> Dataset:
+    """Give the inputs of `reference` the form of the devices' inputs, or refuse token ids of another vocabulary."""
+    if dataset.tokens:
+        _check_tokenizers(spec, reference, dataset)
+        return reference
+    x = _convert_bytes(reference.x_train, dataset)
+    if "first_column" in dataset.source and "first_column" in reference.source:
+        # A LIBSVM file does not say how many columns it has.
+        width = dataset.x_train.shape[1]
+        numbered = np.pad(x, ((0, 0), (reference.source["first_column"], width + 1)))
+        x = numbered[:, dataset.source["first_column"] :][:, :width]
+    return reference._replace(x_train=x)
+
+
+def _check_tokenizers(spec: str, reference: Dataset, dataset: Dataset) -> None:
+    check_vocabulary(spec, reference.source, dataset.source)
+    has_texts = reference.tokens and "vocabulary_size" not in reference.source
+    if has_texts and "vocabulary_size" in dataset.source:
+        raise InputError(
+            f"{spec} has texts, but the devices have token ids, whose tokenizer ddjax does not know; give the "
+            "reference set as ids of the same tokenizer"
+        )
+    if not has_texts and reference.x_train.dtype.kind in "iu" and "vocabulary_size" not in dataset.source:
+        raise InputError(f"{spec} has token ids, but the devices have texts; give the reference set as texts, too")
+
+
+def _convert_bytes(x: Any, dataset: Dataset) -> Any:
+    """Divide pixels of one byte by 255 if the devices' images run from 0 to 1, as after PyTorch's `ToTensor`."""
+    private = dataset.x_train
+    if x.dtype != np.uint8 or private.dtype.kind != "f" or private.ndim < 3:
+        return x
+    sample = private[:999]
+    return np.divide(x, 255, dtype=private.dtype) if sample.min() >= 0 and 0.5 < sample.max() <= 1 else x
 
 
 def _check_brightness(spec: str, training: Any, reference: np.ndarray) -> None:

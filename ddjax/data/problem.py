@@ -33,10 +33,13 @@ from ddjax.data.preprocessing.next_tokens import truncate_evaluation_texts
 from ddjax.data.preprocessing.pixels import is_worth_keeping_bytes, keep_bytes
 from ddjax.data.preprocessing.scaling import Scaling, input_scaling, scaled_targets
 from ddjax.data.preprocessing.tokens import ids_reader
+from ddjax.data.preprocessing.transform import Preprocessing
+from ddjax.data.preprocessing.typical import describe_typical
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
+from ddjax.data.sparse import MATRIX
 from ddjax.deprecated.calls import renamed_parameters
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 from ddjax.learning.tasks import infer_task
 from ddjax.networks import as_network
 from ddjax.types import Problem
@@ -162,7 +165,7 @@ def make_problem(
       >>> x.shape, y.shape
       ((360, 8, 8), (360,))
     """
-    return prepare_problem(
+    problem, metadata = prepare_problem(
         dataset,
         network,
         partition=partition,
@@ -189,7 +192,10 @@ def make_problem(
         extra_test=extra_test,
         reading=reading,
         keep_clients=keep_clients,
-    ).problem
+    )
+    for mismatch in metadata["reference"].get("mismatches", ()):
+        warn_user(mismatch)
+    return problem
 
 
 def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
@@ -287,7 +293,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit)
     private, indices, sizes = index_partition(parts)
-    typical = _select_typical_inputs(dataset, reference_inputs, private)
+    is_foreign = options.external and options.reading.rules.scales_by_own_inputs
+    typical = _select_typical_inputs(dataset, reference_inputs[:0] if is_foreign else reference_inputs, private)
     x_scaling, as_inputs = _fit_inputs(basis, typical, options.standardize)
 
     # 5. Preprocess the examples, and assemble the problem.
@@ -337,8 +344,16 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     # 6. Describe the problem. The extra test set comes last, because the metadata say how to preprocess it.
     rows = Rows(order, private, reference_rows, test)
     metadata = describe_problem(dataset, problem, rows, (x_scaling, y_scaling), options)
+    sampled = None
+    if not (dataset.tokens or dataset.source.keys() & {INPUT_FIELDS, MATRIX}):
+        sampled = dataset.x_train[order[:999]]
+        has_names = bool(dataset.columns) or "names" in dataset.source
+        metadata["typical"] = describe_typical(sampled, x_scaling, has_names)
     copied = None if options.reference_dataset is None else unlabeled
-    notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, copied), *file_notes, *lost_notes]
+    notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, sampled, copied)]
+    notes += (*file_notes, *lost_notes)
+    if copied is not None:
+        notes += _compare_reference(copied, options.reference_source or "the reference set", metadata)
     if path and dataset.rows is None and any("drawn for testing" in note for note in dataset.notes):
         notes.append(f"the indices in {path} count the training examples that this draw leaves, not rows of the data")
     if options.extra_test is not None and options.evaluate_on != "validation":
@@ -399,13 +414,21 @@ def _draw_reference_rows(
 def _select_typical_inputs(dataset: Dataset, reference_inputs: np.ndarray, private: np.ndarray) -> np.ndarray:
     """Return the inputs from which the scale of pixels is estimated.
 
-    These are the reference inputs, because they are public. Without a reference set, about as many private examples as
-    that set would have take their place.
+    These are the reference inputs, because they are public. Without a reference set from the same dataset, about 2,000
+    private examples take their place.
     """
     if len(reference_inputs):
         return reference_inputs
     stride = max(1, len(private) // 2000)
     return dataset.x_train[np.sort(private)[::stride]]
+
+
+def _compare_reference(inputs: np.ndarray, name: str, metadata: Metadata) -> list[str]:
+    """Record in the metadata whether the `inputs` from another dataset have another scale; return further notes."""
+    fitted = Preprocessing.from_metadata(metadata)
+    if mismatches := fitted.compare_scales(inputs):
+        metadata["reference"]["mismatches"] = [f"the reference set from {name}: {text}" for text in mismatches]
+    return [f"{name}: {note}" for note in fitted.find_sentinels(inputs)]
 
 
 def _place_examples(problem: Problem, shards: int) -> Problem:

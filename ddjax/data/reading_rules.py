@@ -22,6 +22,9 @@ class ReadingRules(NamedTuple):
       sorts_owners_by_number: whether the owner `client_2` comes before the owner `client_10`.
       reads_signals_as_tables: whether signals are recognized and parsed by the reader of tables.
       allows_checksum_suffixes: whether the name of a text may end in any checksum, such as `.3fa85f64`.
+      ignores_case_of_categories: whether `GRAZ` in a test or reference row is the category `Graz`.
+      adapts_reference: whether another dataset gets the columns, the pixels and the vocabulary of the devices' data.
+      scales_by_own_inputs: whether the scale of pixels never follows from a reference set of another source.
     """
 
     finds_class_level: bool = True
@@ -39,6 +42,9 @@ class ReadingRules(NamedTuple):
     sorts_owners_by_number: bool = True
     reads_signals_as_tables: bool = True
     allows_checksum_suffixes: bool = True
+    ignores_case_of_categories: bool = True
+    adapts_reference: bool = True
+    scales_by_own_inputs: bool = True
 
 
 OLDEST_RULES = ReadingRules._make(False for _ in ReadingRules._fields)

@@ -335,7 +335,9 @@ def _describe_reference_bytes(metadata: Metadata, devices: int) -> str:
     held = metadata["reference"]["bytes_per_device"]
     sent = metadata["reference"]["bytes_to_distribute"]
     text = f"{format_bytes(held)} on each device, {format_bytes(sent)} to distribute"
-    if 0 < sent < devices * held:
+    if bits := metadata["reference"].get("bits"):
+        text += f" ({devices:,} × {format_bytes(sent // devices)}, with {format_count(bits, 'bit')} per number)"
+    elif 0 < sent < devices * held:
         dtype = metadata["inputs"]["dtype"]
         text += f" ({devices:,} × {format_bytes(sent // devices)}, because it is sent as unprocessed {dtype})"
     return text

@@ -95,13 +95,13 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
 
     Tabular data (a table such as a `.csv`, or integers `[M, P]`) are standardized by column, with means and standard
     deviations of the training rows. Other integer arrays are treated as pixels. They are standardized by a single mean
-    and a single standard deviation, both computed from the reference set, which all devices know. Floating-point arrays
+    and a single standard deviation, both computed from `reference`. Floating-point arrays
     remain unchanged unless they are far from unit scale. In that case, arrays `[M, P]` are standardized by column, and
     arrays with more axes are standardized like pixels.
 
     Args:
       dataset: dataset whose inputs are not token ids.
-      reference: inputs of the reference set `[R, …]`.
+      reference: inputs of the reference set `[R, …]`, or of private examples if that set has another source.
       standardize: one of `STANDARDIZE`; empty to decide from the inputs.
 
     Raises:

@@ -1,7 +1,7 @@
 """Preprocessing of new examples in the same way as the training examples. No example is ever dropped."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -21,22 +21,22 @@ from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
 from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features
 from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
 from ddjax.data.preprocessing.scaling import Scaling
+from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.preprocessing.signals import check_channels, fit_signals
 from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
+from ddjax.data.preprocessing.typical import compare_with_typical, format_columns
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
 from ddjax.data.tabular.columns import parse_as_trained
 from ddjax.data.tabular.encoding import encode_columns, list_input_names
 from ddjax.data.tabular.rearranging import join_texts
 from ddjax.data.tabular.roles import assign_roles
-from ddjax.data.tabular.table import Table, match_ignoring_case, name_by_position
+from ddjax.data.tabular.table import Table, make_table, match_ignoring_case, name_by_position
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
 from ddjax.phrases import format_count
 
-_SAMPLE = 1000  # examples that are compared with the training examples
-_FAR = 10  # deviations from the mean of the training inputs
 _TEXT_FILES = {"documents": "texts", "signals": "signals"}  # key of `Inputs` → medium
 _UNSCALED = {"how": "none"}
 
@@ -68,6 +68,7 @@ class Preprocessing(NamedTuple):
       target_scaling: scaling of regression targets.
       classes: names of the classes; empty for regression.
       outputs: number of classes, or of regression targets per example.
+      typical: what `compare_with_typical` needs to know of the training inputs.
     """
 
     inputs: Inputs
@@ -77,6 +78,7 @@ class Preprocessing(NamedTuple):
     target_scaling: Scaling
     classes: tuple[str, ...]
     outputs: int
+    typical: Mapping[str, Any] = _UNSCALED
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> "Preprocessing":
@@ -101,6 +103,7 @@ class Preprocessing(NamedTuple):
             Scaling.restored(scalings.get("targets", _UNSCALED)),
             tuple(metadata.get("classes") or ()),
             metadata["outputs"],
+            metadata.get("typical") or scalings.get("inputs", _UNSCALED),
         )
 
     @property
@@ -134,6 +137,8 @@ class Preprocessing(NamedTuple):
         if INPUT_FIELDS in self.inputs:
             names = tuple(".".join(field["path"]) for field in self.inputs[INPUT_FIELDS])
             return Encoded(encode_given_inputs(examples, self.inputs), used=names)
+        if isinstance(examples, Examples) and self.has_other_names(examples):
+            examples = _as_table(examples)
         if isinstance(examples, Table) and self.columns:
             examples = self._restore_positions(examples)
         if isinstance(examples, Table) and self.columns and not self.inputs["tokens"]:
@@ -180,10 +185,10 @@ class Preprocessing(NamedTuple):
         """Return the scaled inputs, and the warnings for the user that arose during encoding and scaling."""
         if self.inputs["tokens"]:
             return encoded.x.astype(np.int32), encoded.notes
+        notes = *encoded.notes, *self.compare_scales(encoded.x), *self.find_sentinels(encoded.x)
         if self._keeps_inputs and self.input_scaling.how == "none":
-            return encoded.x.astype(jnp.dtype(self.inputs["dtype"]), copy=False), encoded.notes
-        x = self.input_scaling.apply(encoded.x)
-        return x, (*encoded.notes, *(self._outlier_notes(x[:_SAMPLE]) if self.input_scaling.how != "none" else ()))
+            return encoded.x.astype(jnp.dtype(self.inputs["dtype"]), copy=False), notes
+        return self.input_scaling.apply(encoded.x), notes
 
     def encode_targets(self, y: np.ndarray, name: str) -> np.ndarray:
         """Encode or scale targets `[M, …]` like the training targets; error messages refer to them as `name`.
@@ -228,7 +233,7 @@ class Preprocessing(NamedTuple):
         spelled = {name: match_ignoring_case(name, table.names) for name in names}
         if missing := [name for name in names if spelled[name] not in table.names]:
             raise InputError(
-                f"{table.path} lacks {_format_columns(missing)}, from which the models learned; add an empty column if "
+                f"{table.path} lacks {format_columns(missing)}, from which the models learned; add an empty column if "
                 "its values are missing"
             )
         table.check_columns(spelled.values())
@@ -238,12 +243,12 @@ class Preprocessing(NamedTuple):
         columns = [column for column in self.columns if column.kind != "ignored"]
         used = self._find_columns(table, [column.name for column in columns])
         columns = [column._replace(name=name) for column, name in zip(columns, used, strict=True)]
-        x, notes = encode_columns(table, parse_as_trained(table, columns), columns)
+        x, notes = encode_columns(table, parse_as_trained(table, columns), columns, rules=options.rules)
         trained = {column.name.casefold() for column in self.columns} | {options.target_column.strip().casefold()}
         explained = (*table.unnamed, *table.classes)
         if new := [name for name in table.names if name.casefold() not in trained and name not in explained]:
             notes.insert(
-                0, f"{_format_columns(new)} did not occur in training, and {'are' if new[1:] else 'is'} not used"
+                0, f"{format_columns(new)} did not occur in training, and {'are' if new[1:] else 'is'} not used"
             )
         missing = np.isnan(x)
         check_finite(table.path, "x", x := fill_missing(x, missing, columns))
@@ -307,6 +312,7 @@ class Preprocessing(NamedTuple):
             check_channels(path, examples.source.get("channels", ()), inputs.get("channels", ()))
             x, notes = fit_signals(x, shape[0])
         elif "vocabulary_size" in inputs:
+            check_vocabulary(path, examples.source, inputs)
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")
             if "next_token" in inputs and x.shape[1] > shape[0]:  # the prediction follows the end of a text
                 first = np.maximum((x > 0).sum(1, keepdims=True) - shape[0], 0)
@@ -386,18 +392,35 @@ class Preprocessing(NamedTuple):
         with tqdm(total=len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
             return Encoded(compute_features(extractor.load_model(), kind, extractor.scale, x, bar.update), notes, used)
 
-    def _outlier_notes(self, x: np.ndarray) -> Iterator[str]:
-        """Yield a warning if most standardized inputs `x` lie far from the training inputs.
+    def compare_scales(self, x: np.ndarray) -> tuple[str, ...]:
+        """Return a warning if unscaled inputs `x` `[M, …]` seem to have other units than the training inputs."""
+        return (*compare_with_typical(x, self.typical, self._names),)
 
-        For tabular data, each column is checked separately.
-        """
-        if not self.columns:
-            if np.median(np.abs(x)) > _FAR:
-                yield "the new inputs lie far from the training inputs; check that both have the same scale"
-            return
-        distances = zip(list_input_names(self.columns), np.median(np.abs(x), 0), strict=False)
-        if far := [name for name, distance in distances if distance > _FAR]:
-            yield f"{_format_columns(far)}: most values lie far from those in training; check their units"
+    def find_sentinels(self, x: np.ndarray) -> tuple[str, ...]:
+        """Return a warning for each number in the unscaled inputs `x` that seems to mark missing values."""
+        if self.typical["how"] == "none" or (self._keeps_inputs and not self._names):
+            return ()
+        if not self._names:
+            return (*sentinel_notes("the inputs", x, "fill it in, or remove these examples"),)
+        columns = zip(self._names, x.T, strict=False)
+        return (
+            *(
+                note
+                for name, values in columns
+                for note in sentinel_notes(f"column {name!r}", values, "leave it empty")
+            ),
+        )
+
+    @property
+    def _names(self) -> Sequence[str]:
+        """The column from which each feature stems; empty if the columns have no names."""
+        return list_input_names(self.columns) or self.inputs.get("names", ())
+
+    def has_other_names(self, examples: Examples | Table) -> bool:
+        """Return whether examples are a DataFrame of numbers whose columns must be matched by their names."""
+        names = [*examples.source.get("names", ())] if isinstance(examples, Examples) else []
+        is_numbered = names == [*map(str, range(len(names)))]  # as in a DataFrame that was made from an array
+        return bool(self._names) and not is_numbered and (bool(self.columns) or names != self._names)
 
 
 def describe_unscaled(dataset: Dataset) -> dict[str, Any]:
@@ -415,9 +438,21 @@ def _read_numbers(table: Table, name: str) -> np.ndarray:
         raise InputError(f"{table.path}: column {name!r} holds texts, but the models learned from numbers") from None
 
 
-def _format_columns(names: Sequence[str]) -> str:
-    noun = "columns" if len(names) > 1 else "column"
-    return f"the {noun} {join_names([*map(repr, names)])}"
+def _as_table(examples: Examples) -> Table:
+    """Return the columns of a DataFrame that was given as the array `x`, with their names."""
+    import pyarrow as pa  # slow to import
+
+    return make_table(examples.path, pa.table([*np.asarray(examples.x).T.copy()], examples.source["names"]))
+
+
+def check_vocabulary(path: str, source: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
+    """Raise `InputError` if token ids declare another vocabulary in `source` than the training `inputs` do."""
+    size, trained = (0 if "infers_vocabulary" in side else side.get("vocabulary_size") for side in (source, inputs))
+    if size and trained and size != trained:
+        raise InputError(
+            f"{path} has vocabulary_size {size}, but the training data have {trained}; make the token ids of both "
+            "with the same tokenizer"
+        )
 
 
 def _check_range(path: str, x: np.ndarray, dtype: np.dtype) -> None:

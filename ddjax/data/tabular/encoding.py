@@ -4,7 +4,7 @@ import collections
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -12,6 +12,7 @@ from ddjax.data.dataset import Column
 from ddjax.data.labels import differ_in_case
 from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.readers.formats import find_medium
+from ddjax.data.reading_rules import ReadingRules
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_string
@@ -115,7 +116,12 @@ def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], ignored:
 
 
 def encode_columns(
-    table: Table, parsed: Mapping[str, ParsedColumn], columns: Sequence[Column], rows: str = "rows"
+    table: Table,
+    parsed: Mapping[str, ParsedColumn],
+    columns: Sequence[Column],
+    rows: str = "rows",
+    *,
+    rules: ReadingRules,
 ) -> tuple[np.ndarray, list[str]]:
     """Encode all rows of a table as inputs `[M, P]`, with NaN for missing numbers; also return notes for the user.
 
@@ -124,6 +130,7 @@ def encode_columns(
       parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
       rows: name for the rows, such as `test rows`, that is used in warnings about unknown categories.
+      rules: the rules of the readers.
 
     Raises:
       InputError: a numeric column holds a text that is not a number.
@@ -142,10 +149,7 @@ def encode_columns(
         elif column.kind == "category":
             texts = table.texts(column.name)
             missing = parsed[column.name].missing
-            # R and Excel write TRUE, and pandas writes True.
-            spell: Any = str.casefold if sorted(map(str.casefold, column.categories)) == ["false", "true"] else str
-            places = {spell(text): place for place, text in enumerate(column.categories)}
-            codes = np.where(missing, -1, [places.get(spell(text), -1) for text in texts])
+            codes = np.where(missing, -1, _match_categories(texts, column.categories, rules))
             if len(unknown := np.flatnonzero((codes < 0) & ~missing)):
                 notes.append(
                     f"column {column.name!r}: {len(unknown)} of the {rows} "
@@ -154,6 +158,16 @@ def encode_columns(
                 )
             inputs.append(codes == np.arange(len(column.categories))[:, None])
     return np.concatenate(inputs, dtype=float).T.copy(), notes
+
+
+def _match_categories(texts: Sequence[str], categories: Sequence[str], rules: ReadingRules) -> list[int]:
+    """Return the place of each text's category, or −1; letter case matters only where it tells categories apart."""
+    places = {category: place for place, category in enumerate(categories)}
+    spellings = collections.Counter(map(str.casefold, categories))
+    folded = {text.casefold(): place for text, place in places.items() if spellings[text.casefold()] == 1}
+    if not rules.ignores_case_of_categories and sorted(spellings.elements()) != ["false", "true"]:
+        folded = {}
+    return [places.get(text, folded.get(text.casefold(), -1)) for text in texts]
 
 
 def list_input_names(columns: Sequence[Column]) -> list[str]:

@@ -24,6 +24,7 @@ from ddjax.data.preprocessing.scaling import choose_input_scaling
 from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
+from ddjax.data.rounding import round_reference
 from ddjax.data.sharing import digest_shared_path
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
@@ -171,7 +172,9 @@ def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Data
     place = f"for an embedding of {rows} rows, {settings.dataset}"
     x, x_test = (as_token_ids(np.asarray(x), rows, place) for x in (x, dataset.x_test))
     source = dict(dataset.source) if dataset.as_given else {}
-    return dataset._replace(x_train=x, x_test=x_test, tokens=True, source=source | {"vocabulary_size": rows})
+    return dataset._replace(
+        x_train=x, x_test=x_test, tokens=True, source=source | {"vocabulary_size": rows, "infers_vocabulary": True}
+    )
 
 
 def _are_users_jax_models(settings: Settings) -> bool:
@@ -423,6 +426,10 @@ def prepare_inputs(
         metadata["inputs"]["marks_words"] = True
     notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"] = metadata["notes"] + notes
+    if settings.reference_bits and "reference_bits" in resolved.used:
+        problem, metadata["reference"] = round_reference(
+            dataset, problem, metadata["reference"], settings.reference_bits
+        )
     metadata["digest"] = digest_inputs(dataset, reference, topology)
     metadata["files"] = file_digests(settings)
     if reference is not None and not reference.tokens:

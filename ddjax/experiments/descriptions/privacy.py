@@ -71,8 +71,9 @@ def list_unprotected(experiment: Experiment) -> list[str]:
     scaling = metadata["standardized"]["inputs"]["how"]
     by_column = metadata["columns"] or any(record["how"] == "columns" for record in metadata["standardized"].values())
     noise = metadata["reference"]["source"] == "noise"
-    # Pixels are scaled by the reference set, which is public; without one, they are scaled by private examples.
-    private_scale = scaling == "whole" and not metadata["examples"]["reference"]
+    # Pixels are scaled by the reference set, which is public; without one, they are scaled by private examples,
+    # as they are beside a reference set from another source.
+    private_scale = scaling == "whole" and metadata["reference"]["source"] != "the training data"
     reasons = {
         "the size of each local dataset": True,
         "the mean, median and standard deviation of each column": by_column,

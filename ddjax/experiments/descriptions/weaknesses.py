@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from ddjax.experiments.construction.choco_steps import find_largest_model, probe_compressor
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.mixing import MIXERS
 from ddjax.mixing.compression import shrinks_messages
 from ddjax.mixing.encoded import encoded
@@ -15,7 +16,9 @@ _LARGE_ERROR = 0.05  # relative squared error of a compressed message
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
     """Yield each warning about the algorithm that applies to the run."""
     texts = (warn(experiment) for warn in (*experiment.resolved.entry.warnings, _warn_of_missing_error_feedback))
-    return (f"weak setting: {text}" for text in texts if text)
+    yield from (f"weak setting: {text}" for text in texts if text)
+    if learns_from_reference(experiment.resolved.entry):
+        yield from experiment.facts["reference"].get("mismatches", ())
 
 
 def _warn_of_missing_error_feedback(experiment: Experiment) -> str:

@@ -11,7 +11,10 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
-_UNTIL_0_8 = Conventions(uniform_start=True, adapts_choco_step=False, reads_graph_declarations=False)
+_UNTIL_0_10 = Conventions(
+    ReadingRules(ignores_case_of_categories=False, adapts_reference=False, scales_by_own_inputs=False)
+)
+_UNTIL_0_8 = _UNTIL_0_10._replace(uniform_start=True, adapts_choco_step=False, reads_graph_declarations=False)
 _BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
     "0.5": _UNTIL_0_8._replace(
         reading=OLDEST_RULES,
@@ -35,13 +38,14 @@ _BY_RELEASE = {  # the oldest first; the releases before it had the same convent
         sorts_nodes_by_number=False,
     ),
     "0.7": _UNTIL_0_8._replace(
-        reading=ReadingRules(
+        reading=_UNTIL_0_10.reading._replace(
             sorts_owners_by_number=False, reads_signals_as_tables=False, allows_checksum_suffixes=False
         ),
         sorts_nodes_by_number=False,
     ),
     "0.8": _UNTIL_0_8,
-    "0.9": Conventions(),
+    "0.9": _UNTIL_0_10,
+    "0.11": Conventions(),
 }
 
 

@@ -206,6 +206,8 @@ def _find_idle_settings(entry: AlgorithmEntry, settings: Settings, effective: Se
             idle.append(name)
     if settings.reference_dataset == "none" and needs_reference(entry, settings):
         idle.append("reference_dataset")
+    if not _may_send_reference(entry):
+        idle.append("reference_bits")
     return idle
 
 
@@ -246,6 +248,12 @@ def learns_from_reference(entry: AlgorithmEntry) -> bool:
     return "labels" in entry.traits or bool(
         {"reference_batch_size", "distillation_weight", "detector"} & {*entry.names}
     )
+
+
+def _may_send_reference(entry: AlgorithmEntry) -> bool:
+    """Return whether the devices may need the reference set; a user's algorithm can read it without saying so."""
+    is_known = entry.name in ALGORITHMS.own or "method" in entry.traits
+    return "reference_at_server" not in entry.traits and (learns_from_reference(entry) or not is_known)
 
 
 def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:

@@ -300,6 +300,18 @@ class Settings:
         shared=True,
         takes_sparse=True,
     )
+    reference_bits: int = _data(
+        0,
+        "Bits per number with which the reference set is sent to the devices, which get the rounded examples; 0 sends "
+        "it as it is stored.",
+        role=Role.DATA,
+        minimum=0,
+        maximum=16,
+        kw_only=True,
+        shared=True,
+        yields=True,
+        zero_means="all",
+    )
     private_test: float = _data(
         0.0,
         "Fraction of each device's own examples that is held out as its local test set.",
