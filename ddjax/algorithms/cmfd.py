@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_public_statistics
 from ddjax.errors import check_number
 from ddjax.learning import CLASSIFICATION, Population, round_keys
 from ddjax.learning.reference_phase import (
@@ -143,5 +144,6 @@ ALGORITHMS.add(
         contents={"value": "{batch} {decisions}"},
         title="CMFD",
         recommended={"local_epochs": 1, "reference_batch_size": 0},
+        warnings=(warn_of_public_statistics,),
     )
 )

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_short_local_training
+from ddjax.algorithms.weaknesses import warn_of_public_statistics, warn_of_short_local_training
 from ddjax.errors import check_number
 from ddjax.learning import MIN_TEMPERATURE, Population, round_keys
 from ddjax.learning.reference_phase import (
@@ -121,6 +121,6 @@ ALGORITHMS.add(
         },
         title="DS-FL",
         recommended={"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
-        warnings=(_warn_of_flat_targets, warn_of_short_local_training),
+        warnings=(_warn_of_flat_targets, warn_of_short_local_training, warn_of_public_statistics),
     )
 )

@@ -3,6 +3,7 @@
 Dual variables remove the bias that local steps on non-IID data cause.
 """
 
+import dataclasses
 import math
 from collections.abc import Callable, Collection
 from functools import partial
@@ -358,6 +359,12 @@ def _warn_of_adam(run: Any) -> str:
     )
 
 
+def _drop_idle_temperature(entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
+    if settings.divergence == "kl":
+        return entry
+    return dataclasses.replace(entry, settings={key: x for key, x in entry.settings.items() if key != "temperature"})
+
+
 ALGORITHMS.add(
     AlgorithmEntry(
         "dual_distillation",
@@ -371,6 +378,7 @@ ALGORITHMS.add(
         mixes="logits",
         contents={"value": "{batch} {logits}"},
         measure=measure_averaging,
+        specialize=_drop_idle_temperature,
         title="Dual distillation",
         # More devices hold more data, and need closer agreement to learn as much from it as D-SGD does.
         recommended={"reference_batch_size": lambda settings: 128 if settings.devices > 32 else 64},

@@ -12,6 +12,7 @@ from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn
 from ddjax.algorithms.parameter_exchange import group_by_architecture
 from ddjax.algorithms.per_architecture import average_per_architecture
 from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.weaknesses import warn_of_public_statistics
 from ddjax.learning import Group, Population
 from ddjax.learning.augmentation import augment_reference
 from ddjax.learning.pure_model import optimizer_steps
@@ -117,6 +118,7 @@ ALGORITHMS.add(
         defaults={"server_learning_rate": 1e-3},
         title="FedDF",
         recommended={"local_epochs": 20},
+        warnings=(warn_of_public_statistics,),
     )
 )
 # A separate name, because stored sweeps that give a compressor to their other algorithms ran `feddf` without it.

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_short_local_training
+from ddjax.algorithms.weaknesses import warn_of_public_statistics, warn_of_short_local_training
 from ddjax.deprecated.calls import FEDMD_MIXER, renamed_parameters, warns_of_former_fedmd
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, round_keys
@@ -186,6 +186,6 @@ ALGORITHMS.add(
         },
         title="FedMD",
         recommended={"local_epochs": 4, "optimizer": "adam", "learning_rate": 0.001, "reference_batch_size": 5000},
-        warnings=(warn_of_short_local_training,),
+        warnings=(warn_of_short_local_training, warn_of_public_statistics),
     )
 )

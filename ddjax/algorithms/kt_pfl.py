@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
+from ddjax.algorithms.weaknesses import warn_of_public_statistics
 from ddjax.errors import check_number
 from ddjax.learning import Population, round_keys
 from ddjax.learning.reference_phase import (
@@ -144,5 +145,6 @@ ALGORITHMS.add(
         },
         title="KT-pFL",
         recommended={"local_epochs": 20},
+        warnings=(warn_of_public_statistics,),
     )
 )

@@ -12,7 +12,7 @@ import optax
 from ddjax.algorithms.exact_mean import SAME_MEAN, average_messages, check_exact_mean, count_sampled, size_messages
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_few_bits
+from ddjax.algorithms.weaknesses import warn_of_few_bits, warn_of_public_statistics
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, round_keys
 from ddjax.learning.calibration import calibrate_statistics
@@ -294,7 +294,7 @@ ALGORITHMS.add(
         traits={"exact_mean", "new_inputs"},
         reference_flops=_count_reference_flops,
         specialize=_drop_idle_decay,
-        warnings=(_warn_of_compressor,),
+        warnings=(_warn_of_compressor, warn_of_public_statistics),
         title="Student distillation",
         recommended={
             "local_steps": 4,

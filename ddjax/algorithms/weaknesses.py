@@ -177,6 +177,17 @@ def warn_of_many_classes(run: Any) -> str:
     )
 
 
+def warn_of_public_statistics(run: Any) -> str:
+    """Warn if a reference set from another source sets the running statistics of the models."""
+    source = run.facts["reference"]["source"]
+    if source == "the training data" or not any(group.learner.shares_pass for group in run.population.groups):
+        return ""
+    return (
+        f"{run.resolved.settings.algorithm} takes BatchNorm's running statistics from the reference set, so it can "
+        f"lose over 10 points of accuracy if {source} differs from the private data; use GroupNorm or LayerNorm"
+    )
+
+
 def warn_of_short_local_training(run: Any) -> str:
     """Warn if a round trains on fewer private than reference examples, and for less than an epoch."""
     settings = run.resolved.settings

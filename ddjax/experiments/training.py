@@ -28,6 +28,7 @@ from ddjax.experiments.options.distillation_weight import describe_default_weigh
 from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.resolution import (
     apply_entry_presets,
+    describe_idle_settings,
     describe_replaced_zeros,
     pin_parameters,
     unmet_conditions,
@@ -245,6 +246,7 @@ def _train(
     for warning in (
         *corrections,
         *describe_replaced_zeros(settings, request.present),
+        *describe_idle_settings(settings, request.present),
         *describe_weaknesses(experiment),
     ):
         caller.warn(warning)

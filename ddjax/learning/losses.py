@@ -23,6 +23,18 @@ def softmax_cross_entropy(logits: jax.Array, labels: jax.Array) -> jax.Array:
     return -jnp.where(mask, jax.nn.log_softmax(logits), 0).sum(-1)
 
 
+def lift_masked_logits(logits: jax.Array) -> jax.Array:
+    """Replace logits that a model suppresses, as with −1e9 or −∞, by a constant just below the others of their row.
+
+    The probabilities hardly change, but differences of logits stay finite and do not set the range of a message.
+    """
+    constant = jax.lax.stop_gradient(logits)
+    largest = constant.max(-1, keepdims=True)
+    is_masked = constant <= -100 * jnp.maximum(abs(largest), 10)
+    least = jnp.where(is_masked, largest, constant).min(-1, keepdims=True)
+    return jnp.where(is_masked, least - 10, logits)
+
+
 def next_token_loss(logits: jax.Array, tokens: jax.Array, last: jax.Array) -> jax.Array:
     """Sum the next-token cross-entropy `−log softmax(logits)` over all positions of a text, ignoring padding.
 

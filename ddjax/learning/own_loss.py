@@ -167,9 +167,7 @@ def make_task(shape: tuple[int, ...] | None, has_logits: bool) -> Task:
     )
 
 
-def with_scores(
-    learner: Learner, scores: Sequence[tuple[str, Score]], temperature: Any, shape: tuple[int, ...] | None
-) -> Learner:
+def with_scores(learner: Learner, scores: Sequence[tuple[str, Score]], shape: tuple[int, ...] | None) -> Learner:
     """Wrap a learner so that `predict` appends a column for each of the named `scores` if its inputs are `Labeled`.
 
     A metric has a second column for its undefined values, and a metric of a whole test set has none. `shape` is that of
@@ -195,7 +193,7 @@ def with_scores(
         if shape is None:
             return jnp.full(len(y), jnp.nan)
         if task.has_logits and not learner.returns_probabilities():
-            s = temperature * jnp.log(jnp.maximum(s, jnp.finfo(s.dtype).tiny))
+            s = jnp.log(jnp.maximum(s, jnp.finfo(s.dtype).tiny))
         return dict(scores)[task.metric](s.reshape(len(y), *shape), y)
 
     if task.metric == OWN_TASK.metric:

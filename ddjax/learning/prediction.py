@@ -13,6 +13,8 @@ from ddjax.backend.eager import mute_debugging
 from ddjax.backend.strategies import is_tracing_for
 from ddjax.learning.batch_axes import pools_examples
 from ddjax.learning.group import Group
+from ddjax.learning.losses import lift_masked_logits
+from ddjax.learning.tasks import map_positions
 from ddjax.types import Device
 
 
@@ -46,7 +48,9 @@ class GroupModels(NamedTuple):
 
     def outputs(self, x: jax.Array) -> jax.Array:
         """Compute the logits or regression outputs of all devices on the same inputs, `[B, …] → [M, B, K]`."""
-        return self._apply(lambda device, x: self.group.learner.outputs(device.params, x), x)
+        learner = self.group.learner
+        outputs = self._apply(lambda device, x: learner.outputs(device.params, x), x)
+        return map_positions(learner.task, lift_masked_logits, outputs) if learner.task.has_logits else outputs
 
     def _apply(self, function: Callable[[Device, Any], jax.Array], x: Any) -> jax.Array:
         if self.is_shared:

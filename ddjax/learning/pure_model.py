@@ -20,6 +20,7 @@ from ddjax.learning.dataflow import returns_probabilities
 from ddjax.learning.dp_sgd import Clipped
 from ddjax.learning.freezing import stop_frozen_gradients
 from ddjax.learning.layers import find_normalization_layers
+from ddjax.learning.losses import lift_masked_logits
 from ddjax.learning.optimizers import CountsRounds, count_accumulated_updates
 from ddjax.models.build import Constructor
 from ddjax.models.dense import Dense
@@ -99,9 +100,10 @@ class PureModel:
         self._keeps_outputs = bool(self._interface and self._interface.keeps_outputs)
         self._paths = [*list_parameters(module)]
         layers = [layer for _, layer in nnx.iter_modules(module)]
+        self._may_mask = classifies and any(map(_is_foreign, layers))
         # Tracing takes time, and the models of ddjax return logits.
         names_logits = self._behavior and isinstance(self._behavior.returned[0], Mapping)
-        self._inspected = classifies and not names_logits and any(map(_is_foreign, layers))
+        self._inspected = self._may_mask and not names_logits
         if self._inspected and self._behavior:
             in_evaluation, in_training = map(returns_probabilities, self._behavior.programs)
             self._probabilities = {False: in_evaluation, True: in_training}
@@ -210,17 +212,19 @@ class PureModel:
     def as_rows(self, outputs: PyTree, x: jax.Array, training: bool) -> jax.Array:
         """Convert what the loss takes into logits or plain values `[B, K]`, with all positions side by side.
 
-        The result is 0 at the positions that the inputs `x` mask, so all models agree there.
+        The result is 0 at the positions that the inputs `x` mask, so all models agree there. In training, logits
+        such as −∞ are raised by `lift_masked_logits`.
 
         Raises:
           InputError: the module returns several arrays to a user's loss.
         """
+        lift = lift_masked_logits if training and self._may_mask else lambda logits: logits
         if not self._keeps_outputs:
-            return outputs
+            return lift(outputs)
         outputs = select_logits(outputs)
         if not isinstance(outputs, jax.Array):
             raise InputError(NEEDS_ONE_ARRAY)
-        outputs = outputs.astype(float)
+        outputs = lift(outputs.astype(float))
         if self._probabilities.get(training):
             outputs = jnp.log(jnp.maximum(outputs, _SMALLEST_PROBABILITY))
         if self._model.position_mask:

@@ -99,6 +99,8 @@ def check_logit_training(population: Population, problem: Problem, name: str, re
     """Do the checks of `check_reference_training` for an algorithm that needs logits, but no class labels."""
     task = population.groups[0].learner.task
     check_reference_training(problem, name, reference_batch_size, classes=task is REGRESSION)
+    if not task.has_logits and task.width == 1:
+        raise InputError(f"{name} needs the logits of at least two classes; let the model return one for each class")
     if not task.has_logits:
         raise InputError(
             f"{name} needs one array of logits of classes; if the outputs are such, set --task=classification"

@@ -148,6 +148,18 @@ def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
     return Compressor(compress, lambda shape: choose(shape).message_bytes(shape))
 
 
+def apply_per_position(compressor: Compressor, width: int) -> Compressor:
+    """Let a compressor for classes treat each position on its own, in rows of positions with `width` classes each."""
+    if not (width and is_for_classes(compressor)):
+        return compressor
+
+    def split(shape: tuple[int, ...]) -> tuple[int, ...]:
+        return shape if shape[-1] % width else (*shape[:-1], shape[-1] // width, width)
+
+    compress = _ForClasses(lambda key, x: compressor.compress(key, x.reshape(split(x.shape))).reshape(x.shape))
+    return compressor._replace(compress=compress, message_bytes=lambda shape: compressor.message_bytes(split(shape)))
+
+
 def number_bytes() -> int:
     """Return the size in bytes of an uncompressed number."""
     return working_dtype().itemsize

@@ -251,8 +251,9 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
     if unused:
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
     zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
+    idle = (resolution.describe_idle_settings(run.settings, {*unused, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):
-        warnings = dict.fromkeys(itertools.chain(*zeros))
+        warnings = dict.fromkeys(itertools.chain(*zeros, *idle))
     algorithms = sorted(filter(is_own_distillation, {run.settings.algorithm for run in runs}))
     missed = describe_missed_settings([run.values for run in runs], command_line.present, algorithms)
     for warning in (*warnings, *missed):

@@ -364,7 +364,7 @@ def _parse_point(texts: Mapping[str, str], fields: Mapping[str, Field], claimed:
 def _check_used(names: Iterable[str], runs: Sequence[Mapping[str, Any]], strict: bool = False) -> None:
     """Refuse a setting that no run uses; unless `strict`, exempt those that are meant for several algorithms."""
     for name in sorted(names):
-        is_exempt = not strict and LISTED[name].shared
+        is_exempt = LISTED[name].idle_warning or (not strict and LISTED[name].shared)
         if not is_exempt and all(values[name] is None for values in runs):
             message = f"no run uses --{name}"
             if users := describe_setting_users(name):

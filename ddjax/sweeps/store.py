@@ -205,6 +205,8 @@ class Store:
         saved = self._code.translate(self._read_runs(self.cells))
         names = {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
+        if foreign and all(legacy.is_superseded(settings, self.cells) for settings in foreign):
+            return
         if foreign and names < set(saved):
             raise InputError(
                 f"the folder {str(path)!r} has {format_count(len(foreign), 'run')} that this sweep leaves out; name a "

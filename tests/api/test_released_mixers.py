@@ -65,6 +65,9 @@ def test_a_half_finished_sweep_keeps_its_names_and_its_checkpoint(tmp_path, obje
     grid.append({"algorithm": "ds_fl", "temperature": [1, 4]})
     settings = SMALL | {"reference_batch_size": 8, "rounds": 20, "seeds": 2, "runs_at_once": 1, "grid": grid}
     rows = []
-    table = ddjax.sweep(**settings, output_dir=copied(COMMIT, "sweeps/objects", tmp_path), callbacks=[rows.append])
-    assert sum(row["round"] == 0 for row in rows) == 6
-    assert table["cell"].tolist() == compare_with_twin(table, "sweeps/objects")["cell"].tolist()
+    with pytest.warns(UserWarning, match="temperature has no effect on ds_fl"):
+        table = ddjax.sweep(**settings, output_dir=copied(COMMIT, "sweeps/objects", tmp_path), callbacks=[rows.append])
+    assert sum(row["round"] == 0 for row in rows) == 4
+    twin = pd.read_csv(unpacked(COMMIT) / "undisturbed/sweeps/objects.csv").query("temperature == 1")
+    np.testing.assert_allclose(table["loss"], twin["loss"], rtol=1e-3)
+    assert table["cell"].tolist() == twin["cell"].tolist()

@@ -34,14 +34,18 @@ def _build_once(keywords):
 
 
 def is_ignored(algorithm, name, value=None, **context):
-    """Return whether a run accepts another value of a setting, does not call it unused, and yet stays the same."""
+    """Return whether a run accepts another value of a setting, does not call it unused, and yet stays the same.
+
+    A setting of training that changes only the evaluation counts as ignored, too.
+    """
     first, second = vary(algorithm, name, **context)
     second |= {name: value} if value else {}
     if (algorithm, name) in EXCEPTIONS or not is_used(second, name):
         return False
     before = _build_once(tuple(first.items()))
     after = before and try_build(second, like=before)
-    return bool(after) and not find_difference(before, after)
+    idle = ("",) if name in _GENERAL else ("", "evaluation")
+    return bool(after) and find_difference(before, after) in idle
 
 
 def list_cases():
@@ -161,6 +165,11 @@ def test_the_check_finds_a_setting_that_an_entry_lists_in_vain():
     entry = ALGORITHMS["fedavg"]
     with ALGORITHMS.lend(dataclasses.replace(entry, uses=(*entry.uses, "proximal_weight"))):
         assert is_ignored("fedavg", "proximal_weight")
+
+
+def test_the_check_finds_a_temperature_that_changes_no_training():
+    with ALGORITHMS.lend(dataclasses.replace(ALGORITHMS["feddf"])):  # a user's entry is trusted
+        assert is_ignored("feddf", "temperature")
 
 
 def test_an_unexpected_refusal_does_not_count_as_an_effect():

@@ -71,6 +71,7 @@ VARIATIONS = {
     "reference_dataset": ("noise", {}),
     "reference_classes": ("0+1", {}),
     "reference_known": (0.75, {}),
+    "reference_bits": (2, {}),
     "extra_test": (str(FILES / "other.npz"), {}),
     "evaluate_on": ("validation", {"validation_examples": 12}),
     "eval_examples": (12, {}),

@@ -58,8 +58,7 @@ def make_method_entry(
     settings = {item.name: item.name for item in parameters[2:]}
     step_size = _find_step_size(parameters[2:])
     method = Method(function, state, fixed_graph, stochastic, step_size, contracts=contracts)
-    # The softmax temperature only affects the measured disagreement, so a method may take that name.
-    uses = [name for name in _OF_GRADIENTS if name != "temperature" or name not in settings]
+    uses = [name for name in _OF_GRADIENTS if name != "temperature"]
     if step_size:
         settings[step_size] = "learning_rate"
         uses += _RATES

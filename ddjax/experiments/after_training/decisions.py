@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from ddjax.backend import sharding
+from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, mean_and_worst
@@ -22,6 +23,7 @@ Score = Callable[[np.ndarray, np.ndarray, np.ndarray, int], float]
 _BESIDE = {"data", "loss", "messages", "models", "steps"}
 
 
+@tracing_for("evaluation")
 def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tuple[tuple[jax.Array, jax.Array], Any]:
     """Return the class that each device predicts for each test example, and its probability for the last class.
 

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.formatting.scores import drop_nan
@@ -17,6 +18,7 @@ from ddjax.simulation.blocks import Predict, divide_devices
 from ddjax.types import Algorithm, Problem
 
 
+@tracing_for("evaluation")
 def perplexity(algorithm: Algorithm, state: Any, problem: Problem) -> jax.Array:
     """Return each device's test perplexity `[N]`: `exp` of the mean negative log-probability of the true label."""
 

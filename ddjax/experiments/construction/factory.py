@@ -62,7 +62,7 @@ from ddjax.learning.weights import find_unmatched_weights, with_some_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import mix_in_full_precision
 from ddjax.mixing.checks import largest_step_size
-from ddjax.mixing.compression import require_contraction
+from ddjax.mixing.compression import apply_per_position, require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
 from ddjax.mixing.per_layer import unwrap_layers
@@ -100,6 +100,8 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
 
     names = [name for name in names if name not in OPTIONAL or getattr(settings, name)]
     values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
+    if "temperature" not in {*resolved.used, *entry.fixed}:  # it is accepted, and an audit would read it
+        values["temperature"] = 1.0
     penalizes = isinstance(settings, ObjectiveSettings) or "penalizes" in entry.traits
     if settings.weight_decay and penalizes:
         is_decoupled = "optimizer" in resolved.used and default_weight_decay(settings.optimizer)
@@ -142,12 +144,15 @@ def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixe
     return _build_mixer(mixes, settings.mixing, settings.compressor, settings, values) if mixes else None
 
 
-def _build_mixer(mixes: str, mixing: str, compressor: str, settings: Settings, values: Hyperparameters) -> Mixer:
+def _build_mixer(
+    mixes: str, mixing: str, compressor: str, settings: Settings, values: Hyperparameters, width: int = 0
+) -> Mixer:
+    """Build a mixer; `width` is the number of outputs at one position, if the devices send several positions."""
     choice = MIXERS.parse(mixing)
     compressor = compressor or choice.entry.usual.get(mixes, {}).get("compressor", "")
     codec = _build_compressor(compressor)
     if codec and mixes != "parameters":
-        codec = unwrap_layers(codec)
+        codec = apply_per_position(unwrap_layers(codec), width)
     # Each built-in mixer that takes a compressor has error feedback.
     is_renewed = mixes != "parameters" and "new_inputs" in ALGORITHMS.parse(settings.algorithm).entry.traits
     checked = codec if is_renewed or not MIXERS.is_builtin(choice.entry.name) else require_contraction(codec)
@@ -366,7 +371,7 @@ def _wrap_learner(
         learner = with_full_batches(learner)
     if custom.scores:
         shape = None if custom.has_other_outputs else custom.shape
-        learner = with_scores(learner, custom.scores, values["temperature"], shape)
+        learner = with_scores(learner, custom.scores, shape)
     if L2_PENALTY in values or "nonconvex_penalty" in values:
         learner = with_penalty(learner, values.get(L2_PENALTY), values.get("nonconvex_penalty"))
     if "sam_radius" in values:
@@ -448,7 +453,10 @@ def build_algorithm(
         second = _build_mixer("parameters", *specs, settings, {**values, **values[entry.parameter_mixer]})
         mixers["parameters"] = second
         arguments[entry.parameter_mixer] = senders.through(second)
-    first = build_mixer(entry.mixes, settings, values)
+    first = None
+    if entry.mixes:
+        width = devices.groups[0].learner.task.width
+        first = _build_mixer(entry.mixes, settings.mixing, settings.compressor, settings, values, width)
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
     if first and "compressed" in first.traits and devices.groups[0].learner.starts:
         raise InputError("with device_starts, messages can be compressed only by --mixing=choco or by a method")

@@ -348,6 +348,14 @@ _CORRECTIONS[11] = [
         "if its compressor is coarse, the mixer server corrected the errors of its answers twice, which could make "
         "the models diverge",
     ),
+    (
+        lambda runs: any(run["temperature"] != 1 for run in runs),
+        "if you use its perplexity or its disagreement, they were measured at the temperature of distillation",
+    ),
+    (
+        lambda runs: any(run["loss_function"] and "top_classes" in (run["compressor"] or "") for run in runs),
+        "if its models have several positions per example, top_classes kept classes of all positions together",
+    ),
 ]
 
 

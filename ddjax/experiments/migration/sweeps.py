@@ -15,7 +15,15 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 
 # A stored run without these settings needs no translation.
-_ADDED_AFTER_294D11F4 = {"loss_function", "frozen", "polyak_limit", "position_mask", "max_length", "image_size"}
+_ADDED_AFTER_294D11F4 = {
+    "loss_function",
+    "frozen",
+    "polyak_limit",
+    "position_mask",
+    "max_length",
+    "image_size",
+    "reference_bits",
+}
 # Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
 _READERS_GAINED = {
     "sample_rate",
@@ -138,6 +146,12 @@ def _classify_differences(stored: Mapping[str, Any], run: SweepRun) -> _Differen
     omissible = {*supplied, "delta"} if supplied else set()  # `delta` comes with the supplied `client_epsilon`
     omitted = {key for key in (differing - idle) & omissible if stored.get(key) is None}
     return _Differences(idle, omitted, differing - idle - omitted)
+
+
+def is_superseded(stored: Mapping[str, Any], runs: Sequence[SweepRun]) -> bool:
+    """Return whether a stored run differs from a planned one only in settings that turned out to have no effect."""
+    differences = (_classify_differences(stored, run) for run in runs)
+    return any(each.idle and not (each.changed or each.omitted) for each in differences)
 
 
 def _can_reuse(run: SweepRun, differences: _Differences) -> bool:

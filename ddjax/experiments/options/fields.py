@@ -116,6 +116,7 @@ class Field:
       zero_means: the word that labels show for the value 0, such as `auto`.
       symbol: the symbol that labels show instead of the name, such as `α`.
       is_self_explanatory: whether labels show a value without the name of the setting, as with `ring`.
+      idle_warning: why a `shared` setting has no effect on some runs. They then warn, and a grid accepts it, too.
     """
 
     name: str
@@ -155,6 +156,7 @@ class Field:
     zero_means: str = ""
     symbol: str = ""
     is_self_explanatory: bool = False
+    idle_warning: str = ""
 
     @property
     def flag(self) -> str:

@@ -208,6 +208,8 @@ def _find_idle_settings(entry: AlgorithmEntry, settings: Settings, effective: Se
         idle.append("reference_dataset")
     if not _may_send_reference(entry):
         idle.append("reference_bits")
+    if not _may_soften_decisions(entry):
+        idle.append("temperature")
     return idle
 
 
@@ -252,8 +254,18 @@ def learns_from_reference(entry: AlgorithmEntry) -> bool:
 
 def _may_send_reference(entry: AlgorithmEntry) -> bool:
     """Return whether the devices may need the reference set; a user's algorithm can read it without saying so."""
-    is_known = entry.name in ALGORITHMS.own or "method" in entry.traits
-    return "reference_at_server" not in entry.traits and (learns_from_reference(entry) or not is_known)
+    return "reference_at_server" not in entry.traits and (learns_from_reference(entry) or not _is_transparent(entry))
+
+
+def _may_soften_decisions(entry: AlgorithmEntry) -> bool:
+    """Return whether the temperature can change training; every learner has one, so a user's algorithm may use it."""
+    softens = "temperature" in entry.settings.values() or {"distillation_weight", "detector"} & {*entry.names}
+    return bool(softens) or not _is_transparent(entry)
+
+
+def _is_transparent(entry: AlgorithmEntry) -> bool:
+    """Return whether ddjax knows everything that an algorithm reads, as it does of its own and of a method."""
+    return ALGORITHMS.is_builtin(entry.name) or "method" in entry.traits
 
 
 def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
@@ -275,6 +287,13 @@ def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Ite
         given_zero = field.role is Role.HYPERPARAMETER and name in present and not getattr(settings, name)
         if given_zero and name in used and (value := getattr(effective, name) or automatic.get(name)):
             yield f"--{name}=0 stands for {value} in {settings.algorithm}, not for zero"
+
+
+def describe_idle_settings(settings: Settings, names: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each of the settings `names` that has no effect, although users expect one."""
+    fields = builtin_fields(settings)
+    for name in unused_settings(settings, [name for name in names if name in fields and fields[name].idle_warning]):
+        yield f"--{name} has no effect on {settings.algorithm}: {fields[name].idle_warning}"
 
 
 def unused_settings(settings: Settings, names: Collection[str]) -> list[str]:

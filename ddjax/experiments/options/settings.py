@@ -813,8 +813,10 @@ class Settings:
     )
     temperature: float = _distillation(
         1.0,
-        "Softmax temperature of the soft decisions (classification only); augmented_distillation teaches at twice "
-        "this value.",
+        "Softmax temperature of the soft decisions in the distillation loss (classification only); "
+        "augmented_distillation teaches at twice this value. Evaluation and predict always use 1.",
+        shared=True,
+        idle_warning="its training takes no softmax at this temperature",
         role=Role.HYPERPARAMETER,
         minimum=MIN_TEMPERATURE,
         neutral=1,

@@ -357,11 +357,10 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         return self._learners[key]
 
     def _make_learner(self, model: str, view: tuple[int, int]) -> Learner:
-        """Build a `Learner` for the architecture `model`, with the run's task and temperature, to make predictions."""
+        """Build a `Learner` for the architecture `model`, with the run's task, to make predictions."""
         tasks = {"classification": CLASSIFICATION, "regression": REGRESSION, "own": OWN_TASK}
         task = self._customization.adapt_task(tasks[self._config["data"]["task"]])
-        temperature = self._config["flags"]["temperature"]
-        return supervised_learner(self._constructor(model, view), optax.identity(), task=task, temperature=temperature)
+        return supervised_learner(self._constructor(model, view), optax.identity(), task=task)
 
     def _constructor(self, model: str, view: tuple[int, int]) -> Callable[[nnx.Rngs], nnx.Module]:
         flags = self._config["flags"]

@@ -1,0 +1,99 @@
+"""`reference_bits` rounds the reference set, and counts its bits."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import ddjax
+from ddjax.algorithms import CONSENSUS
+from ddjax.experiments import Settings, add_setting, build
+from ddjax.experiments.options.parameters import ADDED_SETTINGS, list_shipped_fields
+from ddjax.experiments.options.resolution import check_settings
+
+RNG = np.random.default_rng(0)
+LABELS = RNG.integers(3, size=200)
+IMAGES = RNG.integers(256, size=(200, 6, 6, 1), dtype=np.uint8)
+TABLE = np.float32(RNG.normal(size=(200, 5)) * [1, 10, 100, 0.1, 0] + [0, 5, -50, 3, 7])
+TINY = {"models": "linear", "devices": 4, "reference_size": 24, "reference_batch_size": 8, "host_devices": 1}
+
+
+def round_to_levels(x, bits):
+    levels = np.linspace(x.min(), x.max(), 2**bits)
+    return levels[np.abs(x[..., None] - levels).argmin(-1)]
+
+
+def build_both(x, bits):
+    return [build(**TINY, dataset=(x, LABELS), reference_bits=value) for value in (0, bits)]
+
+
+@pytest.mark.parametrize("bits", [1, 3])
+def test_images_share_their_levels_and_other_data_stay(bits):
+    exact, rounded = build_both(IMAGES, bits)
+    expected = round_to_levels(np.asarray(exact.problem.reference), bits)
+    np.testing.assert_allclose(rounded.problem.reference, expected, atol=1e-5)
+    np.testing.assert_array_equal(rounded.problem.x[:], exact.problem.x[:])
+    np.testing.assert_array_equal(rounded.problem.x_test, exact.problem.x_test)
+    assert exact.facts["reference"]["bytes_to_distribute"] == 4 * 24 * 36
+    assert rounded.facts["reference"]["bytes_to_distribute"] == 4 * (24 * 36 * bits // 8 + 2)
+
+
+def test_each_column_of_a_table_has_its_own_levels_and_pays_for_its_range():
+    exact, rounded = build_both(TABLE, 2)
+    expected = [round_to_levels(column, 2) for column in np.asarray(exact.problem.reference).T]
+    np.testing.assert_allclose(rounded.problem.reference.T, expected, atol=1e-4)
+    assert rounded.facts["reference"]["bytes_to_distribute"] == 4 * (24 * 5 * 2 // 8 + 5 * 2 * 4)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"dataset": ([f"text {n} of {y}" for n, y in enumerate(LABELS)], LABELS)}, "token ids into other tokens"),
+        ({"dataset": (TABLE, LABELS), "reference_dataset": "noise"}, "costs no bytes"),
+    ],
+)
+def test_what_cannot_be_rounded_is_refused(settings, reason):
+    with pytest.raises(ddjax.InputError, match=reason):
+        build(**TINY | settings, reference_bits=4)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "is_used"), [("distillation", True), ("ds_fl", True), ("feddf", False), ("fedavg", False)]
+)
+def test_only_a_reference_set_on_the_devices_is_rounded(algorithm, is_used):
+    assert ("reference_bits" in check_settings(Settings(algorithm=algorithm, reference_bits=2)).used) == is_used
+
+
+_SURFACE = json.loads((Path(__file__).parents[1] / "released/1de73b06/surface.json").read_text())
+_RELEASED = {*_SURFACE["flags"]["train"], "loss_function", "liars", "prior_adjustment"}
+
+
+@pytest.mark.parametrize("name", sorted(list_shipped_fields(Settings).keys() - _RELEASED))
+def test_a_users_code_keeps_the_name_of_a_later_setting(name, monkeypatch):
+    """A release must not break the rules, methods and settings that users wrote before it."""
+    monkeypatch.setattr(CONSENSUS, "_entries", dict(CONSENSUS._entries))
+    seen = []
+    source = f"""
+def own_rule(s, net, {name}=0.5):
+    seen.append({name})
+    net.train(net.mix(net.predict()))
+
+def own_method(s, net, eta, {name}=0.5):
+    seen.append({name})
+    return dict(x=net.mix(s.x - eta * net.grad(s.x)))
+"""
+    exec(source, names := {"seen": seen})
+    run = TINY | {"dataset": (TABLE, LABELS), name: 0.25}
+    exact = build(**run | {name: None}).problem.reference
+    ruled = build(**run, consensus=ddjax.consensus_rule(names["own_rule"]))
+    del run["reference_batch_size"]
+    for experiment in ruled, build(**run, algorithm=ddjax.method(names["own_method"])):
+        assert 0.25 in experiment.simulation.hyperparameters.values()
+        np.testing.assert_array_equal(experiment.problem.reference, exact)
+    assert seen
+    try:
+        add_setting(name, 0.5, "")
+        assert getattr(Settings(**{name: 0.25}), name) == 0.25
+    finally:
+        ADDED_SETTINGS.pop(name, None)
