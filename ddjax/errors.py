@@ -50,8 +50,9 @@ class DivergedError(FloatingPointError):
         self._takes_advice = not (is_untrained or has_nan_targets)
         if has_nan_targets:
             reason = (
-                f"the consensus rule gave device {device} a target or weight that is NaN in round {round}, where "
-                f"s.round is {round - 1}; mask each 0 / 0, and clip a compressed number before a logarithm or a power"
+                f"the consensus rule gave device {device} a target or weight that is NaN or infinite in round {round}, "
+                f"where s.round is {round - 1}; mask each 0 / 0, and clip a compressed number before a logarithm or a "
+                "power"
             )
         elif is_untrained:
             reason = f"a loss or soft decision of device {device} is not finite before any step; look for {_CAUSES}"

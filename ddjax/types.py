@@ -54,8 +54,8 @@ class Problem(NamedTuple):
       x_test: `[T, …]` test inputs, held by no device.
       y_test: `[T]` or `[T, K]` targets of the test inputs.
       known: `[N, R]` bool, the reference examples that device `n` has; `None` if each device has all examples.
-      reference_labels: `[R]` or `[R, K]` targets of the reference examples, for an algorithm that learns from them;
-        otherwise `None`, so that no algorithm can see them by mistake.
+      reference_labels: `[R]` or `[R, K]` targets of the reference examples, for an algorithm whose entry has the trait
+        `reference_labels`; otherwise `None`, so that no algorithm can see them by mistake.
       private_test: the local test sets of all devices, as a tuple of inputs `[P, …]`, targets and device indices `[P]`.
         Each index says which device is tested on that example. `None` if there are no local test sets.
       new_devices: the examples of held-out devices, which take no part in training, in the format of `private_test`;
@@ -155,7 +155,8 @@ class Learner(NamedTuple):
       gradient: `(key, params, minibatch, reference, targets[, known]) → (gradient, StepInfo)`, the gradient of the loss
         at `params`. The optional keyword `term` is a function `(Activations) → [B]`, whose result is added to the loss
         of each private example. The optional keyword `target_weights` `[b]` weighs the reference examples.
-      update: `(device, gradient) → Device`, one optimizer step.
+      update: `(device, gradient) → Device`, one optimizer step. It advances the learning rate schedule, for which the
+        local steps of a round make one round. `distill_on_reference` takes any number of steps at a round's rate.
       predict: `(device, x [B, …]) → [B, K]` soft decisions: class probabilities, or the predictions of a regression.
       objective: `(params, minibatch, reference, targets) → []`, the loss that the function `gradient` differentiates.
       task: a `learning.tasks.Task`, such as classification or regression.

@@ -36,8 +36,7 @@ def fedmd(
 
     Before the first exchange, devices can pretrain on the labelled reference set and then warm up on their own data.
     They take steps on minibatches drawn with replacement, at the learning rate of the first round. No messages are sent
-    during these steps. The steps are included in the metrics of the first round. No other part of ddjax sees the labels
-    of the reference set.
+    during these steps. The steps are included in the metrics of the first round.
 
     In the authors' code (FedMD_clean), devices pretrain and warm up until the accuracy on test data stops rising.
     In their experiments, the private and the public data have different classes (CIFAR-10 and CIFAR-100). Here,

@@ -57,6 +57,7 @@ TRAITS = {
     "labels": "Devices label the whole reference set in every round, and add as many of these examples to each "
     "minibatch as it has private ones.",
     "reference_at_server": "Only the server uses the reference set, so devices do not receive it.",
+    "reference_labels": "It learns from `Problem.reference_labels`, which its runs and their reports then say.",
     "server_first": "A round begins when the server sends its models.",
     "asynchronous": "Simulated time decides what is learned, so a run has exactly one hardware profile.",
     "teaches_first": "Devices compute and exchange their predictions before their local steps.",

@@ -104,7 +104,7 @@ def warn_of_invalid_targets(run: Any) -> str:
     describe = run.algorithm.extras.get("_describe_invalid_targets")
     if not describe or not find_rule(settings.consensus).needs_checks or settings.debug:  # the rule may print
         return ""
-    fault = describe(run.problem)
+    fault = describe(run.problem, settings.rounds)
     return fault and f"--consensus={settings.consensus} {fault}"
 
 
@@ -167,9 +167,10 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
 
 def warn_of_many_classes(run: Any) -> str:
     """Warn if soft decisions are so small that their squared distance has almost no gradient."""
-    settings = run.resolved.settings
+    _, settings, used = run.resolved
     classes = len(run.facts["classes"] or ())
-    if classes < MANY_CLASSES or settings.divergence != "squared_euclidean" or not settings.distillation_weight:
+    is_squared = "divergence" in used and settings.divergence == "squared_euclidean"
+    if classes < MANY_CLASSES or not is_squared or not settings.distillation_weight:
         return ""
     return (
         f"with {classes:,} classes, {settings.algorithm} gains little over local training from the squared distance of "
@@ -186,6 +187,13 @@ def warn_of_public_statistics(run: Any) -> str:
         f"{run.resolved.settings.algorithm} takes BatchNorm's running statistics from the reference set, so it can "
         f"lose over 10 points of accuracy if {source} differs from the private data; use GroupNorm or LayerNorm"
     )
+
+
+def warn_of_rule_statistics(run: Any) -> str:
+    """Apply `warn_of_public_statistics` to a consensus rule that distils in a phase of its own."""
+    warning = warn_of_public_statistics(run)
+    outline = run.algorithm.extras.get("_rule_outline")
+    return warning if warning and outline and outline(run.problem).epochs else ""
 
 
 def warn_of_short_local_training(run: Any) -> str:

@@ -94,7 +94,8 @@ def consensus_rule(
     A round has `b` of the `R` reference examples. `s` holds these rows `[N, b, …]` of the rule's tables, and the
     function returns the new rows of the tables that change. `s.round` counts from 0. `s.seen` `[b, 1]` marks the
     examples that were drawn before; it is `[N, b, 1]` if devices can miss rounds. `net` has the `ConsensusOperations`
-    `predict`, `train`, `mix`, `gather` and `key`. JAX compiles the function, so it must use `jax.numpy`.
+    `predict`, `train`, `distill`, `mix`, `gather`, `answer` and `key`. JAX compiles the function, so it must use
+    `jax.numpy`.
 
     Each further parameter becomes a keyword and a flag, as in `ddjax.method`. A parameter `consensus_step_size` gets
     the round's value of that setting. The functions `state` and `draw` may name these parameters after their own.

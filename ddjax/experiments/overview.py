@@ -295,7 +295,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         lines.append(f"owners     {_describe_owners(owners)}")
     reference = metadata["reference"]
     extent = "" if reference["known"] == examples["reference"] else f", {reference['known']:,} known to each device"
-    extent += ", with labels, on which devices are pretrained" if reference["labels"] else ""
+    extent += ", with labels, which the algorithm sees" if reference["labels"] else ""
     sizes = _describe_reference_bytes(metadata, experiment.settings.devices)
     lines.append(
         f"reference  from {reference['source']}{extent}: {sizes}"

@@ -9,8 +9,10 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.sharding import to_host
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, warn_user
@@ -19,6 +21,7 @@ from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.storage import records
+from ddjax.learning.optimizers import has_own_learning_rate, is_schedule_state
 from ddjax.simulation import Evaluation, Progress, Snapshot
 
 
@@ -145,6 +148,28 @@ class UndefinedScoreWarner(Callback):
         for name in sorted(run.evaluation.undefined.keys() - self._warned):
             self._warned.add(name)
             self._warn(f"the metric {name} is undefined (NaN) for some examples or devices, which its mean leaves out")
+
+
+class ScheduleWarner(Callback):
+    """Callback that passes a text to `warn` if a model that a user's algorithm steps by hand outruns its schedule."""
+
+    def __init__(self, warn: Callable[[str], None]):
+        self._warn = warn
+
+    def on_training_end(self, run: RunState) -> None:
+        """Compare the counts of the schedules with the steps that the rounds allow."""
+        experiment = run.experiment
+        entry, settings, _ = experiment.resolved
+        is_constant = settings.learning_rate_schedule == "constant" and not settings.learning_rate_warmup
+        if is_constant or ALGORITHMS.is_builtin(entry.name) or has_own_learning_rate(settings.optimizer):
+            return
+        steps = experiment.population.steps_per_round(experiment.problem.private_indices.shape[1])
+        nodes = filter(is_schedule_state, jax.tree.leaves(run.snapshot.state, is_schedule_state))
+        if any(to_host(node.count).min() > 1.5 * run.evaluation.round * steps for node in nodes):
+            self._warn(
+                f"a model of {settings.algorithm} ran ahead of its learning rate schedule, which Learner.update "
+                "advances with each step; take further steps with ddjax.learning.distill_on_reference"
+            )
 
 
 class Run:

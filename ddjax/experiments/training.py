@@ -36,7 +36,7 @@ from ddjax.experiments.options.resolution import (
 )
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.overview import describe_experiment
-from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer, UndefinedScoreWarner
+from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer, ScheduleWarner, UndefinedScoreWarner
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.storage.resuming import (
@@ -257,7 +257,8 @@ def _train(
     scalars = Scalars(writes.path / "tensorboard" if writes and settings.tensorboard else None, settings.values())
     saver = Checkpointer(folder) if folder else None
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
-    observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn), *stored, *callbacks]
+    observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn)]
+    observers += [ScheduleWarner(caller.warn), *stored, *callbacks]
     run = Run(experiment, observers, resume, earlier_rows, folder=path)
     try:
         summary = _run_to_end(run, saver, caller.interrupted)

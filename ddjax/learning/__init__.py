@@ -9,6 +9,7 @@ from ddjax.learning.losses import DIVERGENCES
 from ddjax.learning.optimizers import OPTIMIZERS
 from ddjax.learning.population import LocalStep, LossTerm, Phase, Population, single_group
 from ddjax.learning.proxy import with_proxy
+from ddjax.learning.reference_phase import distill_on_reference
 from ddjax.learning.sharpness import with_sharpness_awareness
 from ddjax.learning.step_size import stable_step_size
 from ddjax.learning.supervised import MIN_TEMPERATURE, supervised_learner
@@ -32,6 +33,7 @@ __all__ = [
     "Task",
     "calibrate_dp_noise",
     "choose_chunk_size",
+    "distill_on_reference",
     "draw_without_replacement",
     "infer_task",
     "pool_features",

@@ -137,7 +137,8 @@ def distill_on_reference(
 ) -> tuple[tuple[Device, ...], jax.Array]:
     """Train each device for `epochs` epochs on the reference examples, without its private examples.
 
-    The examples are reshuffled and divided into minibatches for each epoch.
+    The examples are reshuffled and divided into minibatches for each epoch. All steps have the learning rate of the
+    round. To train a server's model, pass `dataclasses.replace(population, groups=[Group(learner, 1)])`.
 
     Args:
       population: the devices; `population.batch_size` is the size of a minibatch.
@@ -147,7 +148,7 @@ def distill_on_reference(
       problem: the problem, which is needed only to convert `round` into the step count of learning rate schedules.
       reference: `[b, …]` reference examples.
       targets: `[N, b, K]`, the targets of each device on these examples.
-      compare: `(outputs, targets) → [B]`, the loss of each example; it must not close over a traced array.
+      compare: `(outputs, targets) → [B]`, the loss of each example.
       epochs: number of epochs.
       active: `[N]` bool, the devices that take part; all devices if `None`. The other devices do not change.
 

@@ -79,6 +79,11 @@ def _find_reusing_objective(population: Population, learner: Learner) -> Any:
     return None if objective.micro_batch or objective.model.is_random or objective.shares_pass else objective
 
 
+def finish_targets(population: Population, targets: jax.Array) -> jax.Array:
+    """Turn a rule's estimates `[N, b, K]` into the targets of the loss, in training as in a convergence study."""
+    return jnp.clip(targets, *population.groups[0].learner.task.bounds)
+
+
 def weigh_targets(
     population: Population,
     devices: tuple[Device, ...],

@@ -133,20 +133,19 @@ def _average_at_server(inner: Mixer, compressor: Compressor, bounds: tuple[float
     def mix(key: jax.Array, x: jax.Array, state: MixerState, network: NetworkRound) -> tuple:
         up_key, down_key = jax.random.split(key)
         _, means, state, sent = send(up_key, x, state, network)
-        answers = jax.vmap(partial(_choose_answer_compressor(compressor, x).compress, down_key))(means)
+        answers = jax.vmap(partial(choose_answer_compressor(compressor, x[0].size).compress, down_key))(means)
         return answers if network.reached is None else select_devices(network.reached, answers, x), state, sent
 
     def message_bytes(x: jax.Array, leading: int) -> Traffic:
         sizes = uploads.message_bytes(x, leading)
-        size = compressed_bytes(_choose_answer_compressor(compressor, x), x)
+        size = compressed_bytes(choose_answer_compressor(compressor, math.prod(x.shape[1:])), x)
         return sizes._replace(down=dict.fromkeys(sizes.down, size))
 
     return uploads._replace(mix=mix, message_bytes=message_bytes)
 
 
-def _choose_answer_compressor(compressor: Compressor, x: jax.Array) -> Compressor:
-    """Return the more precise of an unbiased compressor and `bits:8`, for the messages `x` `[N, …]`."""
-    size = math.prod(x.shape[1:])
+def choose_answer_compressor(compressor: Compressor, size: int) -> Compressor:
+    """Return the more precise of an unbiased compressor and `bits:8`, for a message of `size` numbers."""
     return min(compressor, round_to_bits(ANSWER_BITS), key=lambda candidate: get_variance(candidate)(size))
 
 

@@ -29,6 +29,7 @@ def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Seq
         *_describe_mixed_seeds(results, runs),
         *_describe_formulas(results, runs, stated),
         *_describe_weight_rules(runs),
+        *_describe_seen_labels(results, runs),
     ]
 
 
@@ -125,6 +126,12 @@ def _describe_weight_rules(runs: pd.DataFrame) -> list[str]:
         names = [find_title(runs, algorithm) for algorithm in members["algorithm"].unique()]
         sentences.append(f"{', '.join(names)} used {describe_weight_rule(weights, bool(limited))}.")
     return sentences
+
+
+def _describe_seen_labels(results: ResultTable, runs: pd.DataFrame) -> list[str]:
+    labelled = [name for name in runs.index if name in results.records and results.records[name].saw_labels]
+    titles = [find_title(runs, algorithm) for algorithm in runs.loc[labelled, "algorithm"].unique()]
+    return [f"{', '.join(titles)} saw the labels of the reference set."] if titles else []
 
 
 def describe_redrawn_data(results: ResultTable) -> list[str]:

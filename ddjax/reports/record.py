@@ -34,12 +34,14 @@ class RunRecord(NamedTuple):
       inputs: name → digest, for each file, dataset in memory and piece of the user's code.
       automatic: name → value, for the settings that ddjax chose, such as the size of the reference set.
       warnings: what the run warned of when it began, such as weak settings; they are recorded since 0.8.
+      saw_labels: whether the algorithm got the labels of the reference set.
     """
 
     revision: int
     inputs: dict[str, str]
     automatic: dict[str, Any]
     warnings: Sequence[str] = ()
+    saw_labels: bool = False
 
 
 class SweepRecord(NamedTuple):
@@ -86,6 +88,7 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
             _list_inputs(config, present, traces),
             config.get("picked") or {},
             config.get("warnings", ()),
+            config.get("data", {}).get("reference", {}).get("labels", False),
         )
         for name, config in configs.items()
     }

@@ -20,7 +20,7 @@ from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.scores import summarize_evaluation
 from ddjax.experiments.options.resolution import destabilizing_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.runner import Callback, RowWriter, Run, RunState, SaveTimer, UndefinedScoreWarner
+from ddjax.experiments.runner import Callback, RowWriter, Run, RunState, SaveTimer, ScheduleWarner, UndefinedScoreWarner
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.configs import holds_sweep
 from ddjax.experiments.storage.files import align_columns, csv_text
@@ -198,7 +198,7 @@ class _Training:
         if "outcome" in saved:
             self._outcomes[cell.name] = Outcome.from_json(saved["outcome"])
             return Run(experiment, name=cell.name)
-        callbacks: list[Callback] = [UndefinedScoreWarner(self._channel.warn)]
+        callbacks: list[Callback] = [UndefinedScoreWarner(self._channel.warn), ScheduleWarner(self._channel.warn)]
         if cell.settings.tensorboard:
             callbacks.append(_RowSender(self._channel, position))
         if self._job.make_callbacks:

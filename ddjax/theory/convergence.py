@@ -12,6 +12,7 @@ from ddjax.errors import InputError
 from ddjax.learning import Population
 from ddjax.learning.draws import pad_with_own_example
 from ddjax.learning.supervised import with_separate_passes
+from ddjax.learning.teaching import finish_targets
 from ddjax.types import Algorithm, Device, Mixer, MixerState, Problem, PyTree
 
 
@@ -91,9 +92,7 @@ def measure_distillation(
     if predicts_first:
         population = with_separate_passes(population)
     values, common = full_batch_gradients(population, state.devices, problem, jnp.broadcast_to(mean, s.shape))
-    _, separate = full_batch_gradients(
-        population, state.devices, problem, jnp.clip(estimates, *population.groups[0].learner.task.bounds)
-    )
+    _, separate = full_batch_gradients(population, state.devices, problem, finish_targets(population, estimates))
     error = ((estimates - mean) ** 2).sum(-1).mean(-1)
     return Quantities(values.mean(), _squared_norms(common), _squared_norms(separate), error)
 

@@ -1,11 +1,9 @@
-"""The messages and targets of SCARLET (Azuma et al., IEEE TMC 2026), as in its authors' code.
+"""SCARLET (Azuma et al., IEEE TMC 2026), as in its authors' code.
 
-    ddjax train --include=scarlet.py --consensus=scarlet_targets --mixing=server --divergence=kl
+    ddjax train --include=scarlet.py --consensus=scarlet_targets --mixing=server --local_epochs=5 --batch_size=50
 
-The server asks only for the examples that its cache lacks, and sharpens their mean by a power. The rest differs from
-the authors' code. Their devices distil and train in separate epochs, whereas ddjax adds the two losses. Their server
-also trains a model, and sends an index and a signal per example. ddjax omits these bytes, but counts an answer for the
-rows that are exactly `cache_duration` rounds old, which their server omits.
+The server asks only for the examples that its cache lacks, and sharpens their mean by a power. The authors' server also
+trains a model, and sends an index and a signal per example; this rule omits that model and these bytes.
 """
 
 from typing import Any
@@ -22,7 +20,9 @@ def start_empty(uniform: jax.Array) -> dict[str, jax.Array]:
 
 
 @ddjax.consensus_rule(state=start_empty)
-def scarlet_targets(s: Any, net: Any, era_exponent: float = 2.0, cache_duration: int = 50) -> dict[str, jax.Array]:
+def scarlet_targets(
+    s: Any, net: Any, era_exponent: float = 2.0, cache_duration: int = 50, kd_epochs: int = 5
+) -> dict[str, jax.Array]:
     """Learn from cached or new soft labels; in round 0, the devices only train."""
     if s.seen.ndim == 3:
         raise ddjax.InputError("scarlet_targets needs all devices in every round, because their caches must agree")
@@ -32,10 +32,12 @@ def scarlet_targets(s: Any, net: Any, era_exponent: float = 2.0, cache_duration:
     is_requested = (s.round > 0) & (is_empty | (age >= cache_duration))
     theirs, weights = net.gather(net.predict(), send=is_requested)
     sharp = (weights * theirs).sum(1) ** era_exponent
-    fresh = sharp / sharp.sum(-1, keepdims=True)
 
     has_expired = ~is_empty & (age > cache_duration)  # such a row is used once, and is cached only at its next draw
-    net.train(jnp.where(is_empty | has_expired, fresh, s.label), mask=s.round > 0)
+    is_answered = is_requested & (is_empty | has_expired)
+    fresh = net.answer(sharp / sharp.sum(-1, keepdims=True), send=is_answered)
+    net.distill(jnp.where(is_answered, fresh, s.label), epochs=kd_epochs, mask=s.round > 0)
+    net.train()
     is_new = is_empty & is_requested
     return {
         "label": jnp.where(is_new, fresh, s.label),

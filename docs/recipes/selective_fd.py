@@ -1,11 +1,12 @@
-"""The messages and targets of Selective-FD (Shao et al., Nature Communications 2024), as in its authors' code.
+"""Selective-FD (Shao et al., Nature Communications 2024), as in its authors' code.
 
-    ddjax train --include=selective_fd.py --consensus=selective_fd_targets --mixing=server --divergence=cross_entropy
+    ddjax train --include=selective_fd.py --consensus=selective_fd_targets --mixing=server
 
 A device reports only on the examples that resemble its own, by an estimate of a density ratio (KuLSIF). The authors
 chose the width of the kernel for standardized images of MNIST; tune --kernel_width for other data. Their code lacks the
-paper's selector at the server, and so does this file. Their devices take separate steps on the two losses, whereas
-ddjax adds the losses. Their code never draws an example that no device knows, whereas this rule draws it and masks it.
+paper's selector at the server, and so does this file. Their code never draws an example that no device knows, whereas
+this rule draws it and masks it. Their devices take all ten steps on one minibatch of 512 examples, whereas this rule
+divides the round's examples into minibatches of --batch_size.
 """
 
 from functools import partial
@@ -57,9 +58,11 @@ def select_examples(uniform: jax.Array, data: Any, kernel_width: float) -> dict[
 
 
 @ddjax.consensus_rule(state=select_examples)
-def selective_fd_targets(s: Any, net: Any, kernel_width: float = 5.0) -> dict[str, jax.Array]:
+def selective_fd_targets(s: Any, net: Any, kernel_width: float = 5.0, kd_epochs: int = 10) -> dict[str, jax.Array]:
     """Learn from the mean soft decision of the devices that know an example."""
+    net.train()
     theirs, weights = net.gather(net.predict(), send=s.knows)
     total = weights.sum(1)
-    net.train((weights * theirs).sum(1) / total, mask=total > 0)
+    mean = net.answer((weights * theirs).sum(1) / total, send=total > 0)
+    net.distill(mean, epochs=kd_epochs, mask=total > 0)
     return {}

@@ -205,7 +205,7 @@ def test_a_nan_is_named_unless_it_is_masked(problem):
         targets = net.mix(net.predict()).at[:, 0].set(jnp.nan)
         net.train(targets, mask=(jnp.arange(SIZE)[:, None] > 0) | (s.round == 2))
 
-    with pytest.raises(ddjax.DivergedError, match="NaN in round 3") as error:
+    with pytest.raises(ddjax.DivergedError, match="NaN or infinite in round 3") as error:
         run(build(rule), problem, 5)
     assert "learning rate" not in str(error.value)
 
@@ -223,18 +223,18 @@ def record_recipe(name, problem, count, **parameters):
     recipe = runpy.run_path(str(RECIPES / f"{name}.py"))[f"{name}_targets"]
 
     def rule(s, net):
+        predict = net.predict
+        predictions = []
+        net.predict = lambda: predictions.append(predict()) or predictions[-1]
         changes = recipe.function(s, net, **parameters)
-        return changes | {"mine": net._decided, "targets": net._targets, "mask": net._weights[..., None]}
-
-    def predict_first(s, net):
-        net._decided = net.predict()
-        return rule(s, net)
+        (lesson,) = net._lessons
+        return changes | {"mine": predictions[0], "targets": lesson.targets, "mask": lesson.weights[..., None]}
 
     def start(uniform, data):
         tables = recipe.state(uniform, data, **parameters) if recipe.reads_data else recipe.state(uniform)
         return tables | dict.fromkeys(["mine", "targets", "mask"], 0.0)
 
-    algorithm = build(predict_first, ddjax.server(), state=start)
+    algorithm = build(rule, ddjax.server(), state=start)
     _, states = rounds(algorithm, problem, count + 1)
     tables = [jax.tree.map(np.asarray, state.tables) for state in states[1 : count + 1]]
     return tables, run(algorithm, problem, count)[1]
@@ -245,11 +245,12 @@ def test_the_recipe_of_scarlet_is_a_numpy_loop(problem):
     tables, sent = record_recipe("scarlet", problem, 9, cache_duration=2)
     assert not tables[0]["mask"].any()
     cache = None
-    requests = 0
+    requests = answers = 0
     for t, table in enumerate(tables[1:]):
         fresh = table["mine"].mean(0) ** 2
         fresh /= fresh.sum(-1, keepdims=True)
         requests += cache is None or cache["round"] + 2 <= t
+        answers += cache is None or cache["round"] + 2 < t
         if cache is None:
             cache, expected = {"round": t, "label": fresh}, fresh
         elif t - cache["round"] <= 2:
@@ -257,8 +258,8 @@ def test_the_recipe_of_scarlet_is_a_numpy_loop(problem):
         else:
             cache, expected = None, fresh
         close(table["targets"], np.broadcast_to(expected, table["targets"].shape))
-    assert requests == 6
-    assert sent.total == 2 * DEVICES * requests * SIZE * ROW
+    assert (requests, answers) == (6, 4)
+    assert sent.total == DEVICES * (requests + answers) * SIZE * ROW
 
 
 @pytest.mark.slow

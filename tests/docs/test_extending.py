@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from collections import namedtuple
 from pathlib import Path
 
 import numpy as np
@@ -10,6 +11,8 @@ import pytest
 from testlib.commands import call, sweep
 
 import ddjax
+from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
+from ddjax.algorithms.registry import TRAINING
 from ddjax.experiments import Settings, build
 
 ROOT = Path(__file__).parents[2]
@@ -22,7 +25,7 @@ SKELETONS = {
 
 
 def test_there_is_one_for_each_kind_of_part():
-    assert len(SKELETONS) == 15
+    assert len(SKELETONS) == 16
 
 
 @pytest.mark.slow
@@ -99,3 +102,43 @@ def test_moon_of_the_manual_has_the_numbers_of_moon(tmp_path, monkeypatch):
     )
     np.testing.assert_array_equal(theirs, ours)
     assert not np.array_equal(*ours, equal_nan=True)
+
+
+@pytest.mark.second_tier("docs")
+def test_the_servers_model_follows_the_schedule_and_reports_name_its_labels(recwarn):
+    code = SKELETONS["server_teacher"][0]
+    assert len(code.splitlines()) <= 40
+    exec(code, {"__name__": "example"})
+    common = {"models": "linear", "rounds": 20, "local_steps": 3, "learning_rate_schedule": "cosine", "verbose": False}
+    results = ddjax.sweep(**common, algorithm=["local", "server_teacher"], seeds=1)
+    scores = results.query("round == 20").set_index("algorithm")["accuracy_mean"]
+    assert scores["server_teacher"] > scores["local"] + 0.1
+    assert "server_teacher saw the labels" in ddjax.report(results).table().attrs["caption"]
+    assert not [warning for warning in recwarn if "schedule" in str(warning.message)]
+    with pytest.raises(ddjax.InputError, match="needs the labels"):
+        build(algorithm="server_teacher", reference_dataset="noise")
+
+
+@pytest.mark.slow
+def test_a_model_that_outruns_its_schedule_gets_a_warning():
+    State = namedtuple("State", "round devices server")
+
+    def with_server(population):
+        learner = population.groups[0].learner
+        local = ddjax.local(population)
+
+        def init(key, problem):
+            return State(*local.init(key, problem), learner.init(key))
+
+        def round(key, state, problem):
+            trained, info = local.round(key, state, problem)
+            server = state.server
+            for _ in range(3):
+                server = learner.update(server, server.params)
+            return State(*trained, server), info
+
+        return local._replace(init=init, round=round)
+
+    entry = AlgorithmEntry("with_server", with_server, uses=TRAINING)
+    with ALGORITHMS.lend(entry), pytest.warns(UserWarning, match="ran ahead of its learning rate schedule"):
+        ddjax.train(algorithm="with_server", models="linear", rounds=4, learning_rate_schedule="cosine")

@@ -19,18 +19,30 @@ class Channel:
 
     Attributes:
       for_mixing: the mixer of `net.mix`.
+      for_whole_numbers: that mixer without its compressor.
       for_gathering: the mixer whose compressor and whose graph or server `net.gather` uses.
       attack: the attack and the mask `[N]` of the Byzantine devices; `None` if all devices send honestly.
     """
 
     for_mixing: Mixer
+    for_whole_numbers: Mixer
     for_gathering: Mixer
     attack: tuple[Attack, jax.Array] | None
+
+    def choose_mixer(self, array: gathering.SentArray) -> Mixer:
+        """Return the mixer for an array of `net.mix`."""
+        return self.for_whole_numbers if array.exact_type else self.for_mixing
 
     def size_messages(self, array: gathering.SentArray, rows: tuple[int, int]) -> Traffic:
         """Return the bytes of the messages for an array with the leading axes `rows`; refuse what cannot be sent."""
         if not array.is_gathered:
-            return self.for_mixing.message_bytes(jax.ShapeDtypeStruct((*rows, array.width), working_dtype()), 2)
+            mixer = self.choose_mixer(array)
+            floats = jax.ShapeDtypeStruct((*rows, array.width), working_dtype())
+            sizes = mixer.message_bytes(floats, 2)
+            if not array.exact_type or "relayed" in mixer.traits or "running" in mixer.needs:
+                return sizes
+            exact = mixer.message_bytes(floats.update(dtype=array.exact_type), 2)
+            return exact._replace(down=sizes.down)  # a mean is no whole number
         gathering.check_gathering(self.for_gathering, array)
         if self.attack and isinstance(self.attack[0], PerReceiverAttack):
             raise InputError("net.gather does not support an attack that sends each neighbour a different value")
@@ -61,5 +73,8 @@ def make_channel(rule: ConsensusRule, mixer: Mixer, bounds: tuple[float, float],
         mixer = replace_layer(mixer, "attack", send_honestly)
         mixer = replace_layer(mixer, "compression", spare_other_widths)
     return Channel(
-        for_mixing=rule.adapt_mixer(mixer, bounds), for_gathering=mixer, attack=attack.arguments if attack else None
+        for_mixing=rule.adapt_mixer(mixer, bounds),
+        for_whole_numbers=replace_layer(mixer, "compression", lambda layer: layer.inner),
+        for_gathering=mixer,
+        attack=attack.arguments if attack else None,
     )

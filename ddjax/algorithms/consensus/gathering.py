@@ -1,7 +1,8 @@
-"""The operation `net.gather`: the single messages that reach each device or the server, and their traffic."""
+"""The operations `net.gather` and `net.answer`: the single messages that reach each receiver, and their traffic."""
 
 import dataclasses
 import math
+from functools import partial
 from typing import Literal
 
 import jax
@@ -10,12 +11,13 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.mixing.base import compress_messages
-from ddjax.mixing.compression import Compressor, identity, is_entrywise, is_for_classes, waive_contraction
+from ddjax.mixing.compression import Compressor, get_variance, identity, is_entrywise, is_for_classes, waive_contraction
 from ddjax.mixing.layers import find_compressor, is_plain_mean
+from ddjax.mixing.predictions import choose_answer_compressor
 from ddjax.networks import NetworkRound
 from ddjax.networks.network import merge_inboxes
 from ddjax.stacked import select_devices
-from ddjax.types import Mixer, Traffic
+from ddjax.types import Mixer, Traffic, working_dtype
 
 # Kinds of messages if only some rows are sent. The last has a single byte, and counts what else a compressor sends.
 ROW, MASK, EXTRA = "row", "mask of rows", "further byte"
@@ -28,35 +30,42 @@ class SentArray:
 
     Attributes:
       width: number of values per device and example.
-      is_gathered: whether it goes through `net.gather`, and not through `net.mix`.
+      is_gathered: whether it goes through `net.gather` or `net.answer`, and not through `net.mix`.
       rows: whether `all` its rows are sent, a `shared` choice of them, or each device's `own` choice.
+      is_answer: whether the server sends it.
+      exact_type: name of its type if it holds integers or Booleans, which are never compressed.
     """
 
     width: int
     is_gathered: bool = False
     rows: Literal["all", "shared", "own"] = "all"
+    is_answer: bool = False
+    exact_type: str = ""
 
 
 def check_gathering(mixer: Mixer, array: SentArray) -> None:
     """Raise `InputError` if gathering would bypass a part of the mixer."""
     if not is_plain_mean(mixer):
         raise InputError(f"net.gather would bypass the mixer {mixer.name}; use --mixing=average or --mixing=server")
-    compressor = _choose_compressor(mixer)
-    if array.rows != "all" and not (is_entrywise(compressor) or is_for_classes(compressor)):
+    compressor = _choose_compressor(mixer, array)
+    if array.rows != "all" and not (array.exact_type or is_entrywise(compressor) or is_for_classes(compressor)):
         raise InputError(
             "net.gather cannot leave out rows with this compressor, because it treats a message as a whole; use "
             "bits:B, uint8, float16 or top_classes:K"
         )
 
 
-def compress_rows(mixer: Mixer, key: jax.Array, x: jax.Array, send: jax.Array | None) -> jax.Array:
+def compress_rows(mixer: Mixer, array: SentArray, key: jax.Array, x: jax.Array, send: jax.Array | None) -> jax.Array:
     """Return what receivers decode from the messages `x` `[N, b, w]`, if only the rows `send` `[N, b, 1]` are sent."""
-    if not find_compressor(mixer):
+    if array.exact_type or not find_compressor(mixer):
         return x
     if send is not None:  # copies of a row that is sent leave the range of the message as it is
         first_sent = jnp.take_along_axis(x, send.argmax(1, keepdims=True), 1)
         x = jnp.where(send, x, first_sent)
-    return compress_messages(_choose_compressor(mixer), key, x)
+    compressor = _choose_compressor(mixer, array)
+    if array.is_answer:  # with one key, equal answers stay equal
+        return jax.vmap(partial(compressor.compress, key))(x)
+    return compress_messages(compressor, key, x)
 
 
 def deliver(
@@ -65,7 +74,7 @@ def deliver(
     """Return the results of `net.gather`, given the `exact` values and the `decoded` messages `[N, b, w]`."""
     is_exact = decoded is exact
     if send is not None:
-        exact, decoded = (jnp.where(send, x, 0) for x in (exact, decoded))
+        exact, decoded = (jnp.where(send, x, jnp.zeros_like(x)) for x in (exact, decoded))
     if is_central:
         reached = _mark_reached(network, len(exact))
         shares = reached[None] / jnp.maximum(reached.sum(), 1)
@@ -79,7 +88,7 @@ def deliver(
         if not is_exact:
             values = jnp.where(is_own[:, None, None], exact[:, None], values)
         has_arrived = None if send is None else network.received._map_senders(_fill_inboxes, send, senders, is_filled)
-    weights = jnp.broadcast_to(shares[..., None, None].astype(exact.dtype), (*values.shape[:3], 1))
+    weights = jnp.broadcast_to(shares[..., None, None].astype(working_dtype()), (*values.shape[:3], 1))
     if has_arrived is None:
         return values, weights
     # Without the barrier, XLA would look up the mask again for each number of a row.
@@ -94,7 +103,7 @@ def _fill_inboxes(x: jax.Array, senders: jax.Array, is_filled: jax.Array) -> jax
 
 def size_messages(mixer: Mixer, array: SentArray, count: int) -> Traffic:
     """Return the bytes of each kind of message for a gathered array of `count` rows."""
-    compressor = _choose_compressor(mixer)
+    compressor = _choose_compressor(mixer, array)
     if array.rows == "all":
         sent = {"value": compressor.message_bytes((count, array.width))}
         answer = {ANSWER: identity().message_bytes((count, array.width))}
@@ -103,6 +112,8 @@ def size_messages(mixer: Mixer, array: SentArray, count: int) -> Traffic:
         row_bytes, extra_bytes = _split_bytes(compressor, array.width, count)
         sent = {ROW: row_bytes} | mask | ({EXTRA: 1} if extra_bytes.any() else {})
         answer = {ROW: identity().message_bytes((1, array.width))} | mask
+    if array.is_answer:
+        return Traffic(down=sent)
     return Traffic(up=sent, down=answer) if "central" in mixer.traits else Traffic(sent)
 
 
@@ -113,9 +124,11 @@ def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: 
     rows = send.sum((1, 2), dtype=jnp.int32)
     once = jnp.ones_like(rows)
     by_sender = {ROW: rows}
-    if EXTRA in sizes.up | sizes.peer:
-        _, extra_bytes = _split_bytes(_choose_compressor(mixer), array.width, count)
+    if any(EXTRA in kinds for kinds in sizes):
+        _, extra_bytes = _split_bytes(_choose_compressor(mixer, array), array.width, count)
         by_sender[EXTRA] = jnp.asarray(extra_bytes, jnp.int32)[rows]
+    if array.is_answer:
+        return Traffic(down={kind: by_sender.get(kind, once) for kind in sizes.down})
     if "central" not in mixer.traits:
         _, senders = network.sent.pairs()
         return Traffic({kind: network.sent.links() * by_sender.get(kind, once)[senders] for kind in sizes.peer})
@@ -125,8 +138,13 @@ def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: 
     return Traffic(up=up, down={kind: answered if kind == ROW else once for kind in sizes.down})
 
 
-def _choose_compressor(mixer: Mixer) -> Compressor:
-    return waive_contraction(find_compressor(mixer) or identity())
+def _choose_compressor(mixer: Mixer, array: SentArray) -> Compressor:
+    if array.exact_type:
+        return identity()._replace(message_bytes=lambda shape: math.prod(shape) * np.dtype(array.exact_type).itemsize)
+    compressor = waive_contraction(find_compressor(mixer) or identity())
+    if array.is_answer and get_variance(compressor):
+        return choose_answer_compressor(compressor, array.width)
+    return compressor
 
 
 def _mark_reached(network: NetworkRound, devices: int) -> jax.Array:

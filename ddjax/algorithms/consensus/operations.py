@@ -1,8 +1,9 @@
 """The arguments `s` and `net` of a consensus rule, and its initial tables."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
-from typing import Any
+import numbers
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +18,15 @@ from ddjax.stacked import expand_like
 from ddjax.types import Problem, working_dtype
 
 Tables = dict[str, jax.Array]
+
+
+class _Lesson(NamedTuple):
+    """The arguments of `net.train` or `net.distill`: targets `[N, b, K]`, and weights `[N, b]` or `None`."""
+
+    targets: jax.Array
+    weights: jax.Array | None
+    loss: Callable | None = None
+    epochs: int = 0  # 0 stands for the local steps
 
 
 class ConsensusOperations:
@@ -34,8 +44,7 @@ class ConsensusOperations:
         self._trace = _identify_trace()
         self._calls: list[str] = []
         self._arrays: list[SentArray] = []
-        self._targets: Any = None
-        self._weights: Any = None
+        self._lessons: list[_Lesson] = []
 
     def predict(self, logits: bool = False) -> jax.Array:
         """Compute the devices' current soft decisions `[N, b, K]` on the round's examples.
@@ -43,35 +52,58 @@ class ConsensusOperations:
         Args:
           logits: whether to return the models' outputs instead, before the temperature and the softmax.
         """
-        self._record("predict")
+        self._record("predict_logits" if logits else "predict")
         return self._predict(logits)
 
-    def train(self, targets: jax.Array, mask: Any = None) -> jax.Array:
+    def train(self, targets: jax.Array | None = None, mask: Any = None) -> Any:
         """Take the local steps of the round; a rule calls this exactly once.
 
         Args:
-          targets: `[N, b, K]` distillation targets. In classification, they are clipped to [0, 1].
+          targets: `[N, b, K]` distillation targets. In classification, they are clipped to [0, 1]. Without targets,
+            the steps use only private examples.
           mask: `[b, 1]` or `[N, b, 1]` Booleans, or weights between 0 and 1. A device's distillation loss is the
             weighted sum over the examples, divided by the sum of the weights or by 1, whichever is larger. A target
             with the weight 0 does not matter, even if it is NaN.
 
         Returns:
-          The soft decisions `[N, b, K]` from the forward pass of the last step.
+          The soft decisions `[N, b, K]` from the forward pass of the last step; `None` without targets.
         """
+        if targets is None:
+            if mask is not None:
+                raise _make_error(self._rule, "net.train takes a mask only together with targets")
+            self._record("train_privately")
+            return self._train_privately()
         self._record("train")
-        self._targets = _broadcast(self._rule, "the targets", targets, self._shape).astype(working_dtype())
-        is_constant = isinstance(mask, np.ndarray) and mask.shape == (self._shape[1], 1)
-        if mask is not None and not (is_constant and (mask == 1).all()):  # such as `s.seen` with a uniform start
-            weights = _broadcast(self._rule, "the mask", mask, (*self._shape[:2], 1))
-            self._targets = jnp.where(weights == 0, 1 / self._shape[-1], self._targets)
-            self._weights = weights[..., 0].astype(working_dtype())
-        return self._train(self._targets, self._weights)
+        self._lessons.append(self._make_lesson(targets, mask))
+        return self._train(self._lessons[-1])
+
+    def distill(self, targets: jax.Array, loss: Callable | None = None, epochs: int = 1, mask: Any = None) -> None:
+        """Train on the round's examples alone, in minibatches of the run's `batch_size`, as FedMD and DS-FL do.
+
+        Args:
+          targets: `[N, b, K]` targets of the loss.
+          loss: `(logits [B, K], targets [B, K]) → [B]`, the loss of each example. The default is the cross-entropy at
+            temperature 1, with the targets clipped to [0, 1]. In regression, it is the squared error.
+          epochs: number of passes over the examples.
+          mask: as in `train`. A device whose weights are all 0, or which misses the server, takes no step.
+        """
+        self._record("distill")
+        if not (isinstance(epochs, numbers.Integral) and epochs > 0):
+            raise _make_error(self._rule, f"epochs must be a positive Python integer, got {epochs!r:.40}")
+        lesson = self._make_lesson(targets, mask)._replace(loss=loss, epochs=int(epochs))
+        rows = lesson.targets[0]
+        if loss and np.shape(losses := jax.eval_shape(loss, rows, rows)) != rows.shape[:1]:
+            problem = f"the loss must give one number per example, {[len(rows)]}, got {_describe(losses)}"
+            raise _make_error(self._rule, f"{problem}; reduce only the last axis")
+        self._lessons.append(lesson)
+        self._distill(lesson)
 
     def mix(self, *arrays: jax.Array, when: Any = None) -> Any:
         """Combine each array `[N, b, …]` over the devices with the run's mixer, and count the bytes.
 
         Args:
           *arrays: what the devices send. Each array is compressed and aggregated on its own, over the same links.
+            Integers and Booleans are sent exactly, with the size of their type, unless the mixer sends sums of them.
           when: `[]` bool, whether the devices send in this round. If not, the arrays come back unchanged.
 
         Returns:
@@ -83,36 +115,49 @@ class ConsensusOperations:
             raise _make_error(self._rule, f"`when` must be one Boolean for all devices, got {_describe(when)}")
         results = []
         for array, message in zip(arrays, messages, strict=True):
-            self._arrays.append(SentArray(message.shape[-1]))
-            results.append(self._mix(message, when).reshape(array.shape))
+            self._arrays.append(SentArray(message.shape[-1], exact_type=_find_exact_type(message)))
+            results.append(self._mix(message.astype(working_dtype()), when).reshape(array.shape))
         return results[0] if len(results) == 1 else tuple(results)
 
     def gather(self, x: jax.Array, send: Any = None) -> tuple[jax.Array, jax.Array]:
         """Send an array `[N, b, …]`, count the bytes, and return the single messages in place of their mean.
 
         Args:
-          x: what the devices send. Receivers get what the run's compressor makes of it.
+          x: what the devices send. Receivers get what the run's compressor makes of it. Integers and Booleans
+            arrive exactly, and cost the size of their type; integers arrive with at least 32 bits.
           send: Booleans that mark the rows to send; only these cost bytes. All devices know a mask `[b, 1]`. A mask
             `[N, b, 1]` is each device's own choice, and adds one bit per example to a message.
 
         Returns:
           The values `[N, d, b, …]` that each device has, its own first, and their weights `[N, d, b, 1]` in the mixing
           matrix. `d` exceeds the largest number of neighbours. A row that was not sent or did not arrive has the value
-          0 and the weight 0. At a server, the shapes are `[1, N, b, …]` and `[1, N, b, 1]`, and each device pays for an
-          uncompressed answer of the size of `x`, without the rows that nobody sent.
+          0 and the weight 0. At a server, the shapes are `[1, N, b, …]` and `[1, N, b, 1]`. Unless the rule calls
+          `answer`, each device then pays for as many floats as `x` has, without the rows that nobody sent.
         """
         self._record("gather")
         (message,) = self._flatten_rows("gather", [x])
-        array = SentArray(message.shape[-1], is_gathered=True)
-        if send is not None:
-            is_own = np.ndim(send) == 3 and len(send) > 1
-            array = dataclasses.replace(array, rows="own" if is_own else "shared")
-            send = _broadcast(self._rule, "`send`", send, (*self._shape[:2], 1))
-            if send.dtype != bool:
-                raise _make_error(self._rule, f"`send` must hold Booleans, got {send.dtype}")
-        self._arrays.append(array)
-        values, weights = self._gather(message, send)
-        return values.reshape(*values.shape[:2], *x.shape[1:]), weights
+        is_own = np.ndim(send) == 3 and len(send) > 1
+        values, weights = self._gather(*self._note_rows(message, send, is_own))
+        return _widen_integers(values).reshape(*values.shape[:2], *x.shape[1:]), weights
+
+    def answer(self, x: jax.Array, send: Any = None) -> jax.Array:
+        """Send the server's answer to `gather`, count the bytes, and return what the devices receive, `[N, b, …]`.
+
+        Args:
+          x: `[1, b, …]` for all devices, or `[N, b, …]`. It is compressed like the server's answer in `mix`, and whole
+            numbers are sent as in `gather`.
+          send: as in `gather`, but the mask of a server may also be `[1, b, 1]`, and then costs its bits, too. The
+            other rows are 0, as are all rows of a device that misses the answer.
+        """
+        self._record("answer")
+        devices, count, _ = self._shape
+        if np.shape(x)[:2] not in ((1, count), (devices, count)):
+            shapes = f"[1, {count}] or [{devices}, {count}]"
+            raise _make_error(self._rule, f"the shape of an answer must begin with {shapes}, got {_describe(x)}")
+        x = jnp.broadcast_to(x, (devices, *x.shape[1:]))
+        (message,) = self._flatten_rows("answer", [x])
+        received = self._answer(*self._note_rows(message, send, np.ndim(send) == 3, is_answer=True))
+        return _widen_integers(received).reshape(x.shape)
 
     def key(self) -> jax.Array:
         """Return a new random key."""
@@ -121,9 +166,30 @@ class ConsensusOperations:
 
     def _record(self, operation: str) -> None:
         if _identify_trace() != self._trace:
-            problem = f"net.{operation} does not work within a JAX transformation, such as lax.cond or vmap"
+            name = operation.partition("_")[0]
+            problem = f"net.{name} does not work within a JAX transformation, such as lax.cond or vmap"
             raise _make_error(self._rule, f"{problem}; use the arguments `when`, `send` and `mask`, or a Python loop")
         self._calls.append(operation)
+
+    def _make_lesson(self, targets: Any, mask: Any) -> _Lesson:
+        targets = _broadcast(self._rule, "the targets", targets, self._shape).astype(working_dtype())
+        is_constant = isinstance(mask, np.ndarray) and mask.shape == (self._shape[1], 1)
+        if mask is None or (is_constant and (mask == 1).all()):  # such as `s.seen` with a uniform start
+            return _Lesson(targets, None)
+        weights = _broadcast(self._rule, "the mask", mask, (*self._shape[:2], 1))
+        targets = jnp.where(weights == 0, 1 / self._shape[-1], targets)
+        return _Lesson(targets, weights[..., 0].astype(working_dtype()))
+
+    def _note_rows(self, message: jax.Array, send: Any, is_own: bool, is_answer: bool = False) -> tuple[jax.Array, Any]:
+        """Record a message of `gather` or `answer`, and return it with its mask `[N, b, 1]`, if it has one."""
+        array = SentArray(message.shape[-1], True, is_answer=is_answer, exact_type=_find_exact_type(message))
+        if send is not None:
+            array = dataclasses.replace(array, rows="own" if is_own else "shared")
+            send = _broadcast(self._rule, "`send`", send, (*self._shape[:2], 1))
+            if send.dtype != bool:
+                raise _make_error(self._rule, f"`send` must hold Booleans, got {send.dtype}")
+        self._arrays.append(array)
+        return message, send
 
     def _flatten_rows(self, operation: str, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         """Return the arrays `[N, b, …]` that an operation sends as messages `[N, b, w]`."""
@@ -131,12 +197,22 @@ class ConsensusOperations:
         if not arrays or any(getattr(array, "shape", ())[:2] != rows for array in arrays):
             got = ", ".join(map(_describe, arrays)) or "nothing"
             raise _make_error(self._rule, f"net.{operation} takes arrays whose shapes begin with {[*rows]}, got {got}")
-        return [jnp.asarray(array, working_dtype()).reshape(*rows, -1) for array in arrays]
+        messages = (jnp.asarray(array).reshape(*rows, -1) for array in arrays)
+        return [message if _find_exact_type(message) else message.astype(working_dtype()) for message in messages]
 
     def _predict(self, logits: bool) -> jax.Array:
         raise NotImplementedError
 
-    def _train(self, targets: jax.Array, weights: jax.Array | None) -> jax.Array:
+    def _train(self, lesson: _Lesson) -> jax.Array:
+        raise NotImplementedError
+
+    def _train_privately(self) -> None:
+        """Change the models, if there are any."""
+
+    def _distill(self, lesson: _Lesson) -> None:
+        """Change the models, if there are any."""
+
+    def _answer(self, message: jax.Array, send: jax.Array | None) -> jax.Array:
         raise NotImplementedError
 
     def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
@@ -150,7 +226,7 @@ class ConsensusOperations:
         rule = self._rule
         s = _Variables(rule, rows | {"round": round, "seen": seen}, self._calls)
         changes = call_with_parameters(rule.function, parameters, s, self)
-        if (count := self._calls.count("train")) != 1:
+        if (count := self._calls.count("train") + self._calls.count("train_privately")) != 1:
             raise _make_error(rule, f"a rule must call net.train once, not {count} times")
         if changes is None and not rows:
             return {}
@@ -226,6 +302,15 @@ def init_tables(rule: ConsensusRule, parameters: Mapping[str, Any], uniform: jax
         # Each table needs a buffer of its own, because all are donated.
         tables[name] = jnp.array(array, jax.dtypes.canonicalize_dtype(array.dtype))
     return tables
+
+
+def _find_exact_type(x: jax.Array) -> str:
+    return "" if jnp.issubdtype(x.dtype, jnp.inexact) else x.dtype.name
+
+
+def _widen_integers(x: jax.Array) -> jax.Array:
+    """Convert short integers, whose differences and products would overflow silently."""
+    return x.astype(jnp.int32) if jnp.issubdtype(x.dtype, jnp.integer) and x.dtype.itemsize < 4 else x
 
 
 def _identify_trace() -> Any:

@@ -1,6 +1,6 @@
 """The execution of a consensus rule in a round of `distillation`."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.algorithms.consensus.channel import Channel
-from ddjax.algorithms.consensus.gathering import compress_rows, count_messages, deliver
-from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables
+from ddjax.algorithms.consensus.gathering import SentArray, compress_rows, count_messages, deliver
+from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, _Lesson
 from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
 from ddjax.algorithms.consensus.state import State
 from ddjax.algorithms.parameter_exchange import merge_traffic
@@ -19,9 +19,13 @@ from ddjax.errors import InputError
 from ddjax.learning import Population, draw_without_replacement
 from ddjax.learning.augmentation import augment_reference
 from ddjax.learning.draws import RoundKeys
+from ddjax.learning.losses import squared_error
+from ddjax.learning.reference_phase import distill_on_reference, soft_cross_entropy
 from ddjax.learning.supervised import with_separate_passes
-from ddjax.learning.teaching import compute_logits_for_training, predict_for_training, weigh_targets
+from ddjax.learning.tasks import average_positions
+from ddjax.learning.teaching import compute_logits_for_training, finish_targets, predict_for_training, weigh_targets
 from ddjax.mixing.byzantine import apply_attack
+from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import select_devices
 from ddjax.types import NAN_TARGETS, Info, Problem, Traffic
 
@@ -63,6 +67,8 @@ class Round(ConsensusOperations):
         self._sent: list[Traffic] = []
         self._answered: jax.Array | None = None  # `[N]`, if some devices may have missed the answer to `gather`
         self._are_predictions_finite = jnp.array(True)
+        self._has_nan = jnp.zeros(population.size, bool)
+        self._distilled: list[jax.Array] = []  # the mean loss `[N]` of each call of `distill`
         self._options: list[dict[str, Any]] = [{} for _ in population.groups]
 
     def run(self) -> tuple[State, Info]:
@@ -78,11 +84,14 @@ class Round(ConsensusOperations):
         state = state._replace(mixer=self._mixer_states[0], other_mixers=tuple(self._mixer_states[1:]))
         if state.rows_unseen is not None:
             state = state._replace(rows_unseen=state.rows_unseen.at[..., self._rows].set(False))
+        divergence = self._phase.distillation_loss
+        for loss in self._distilled:
+            divergence += loss * self._phase.steps  # `Info` has sums over the local steps
         # An infinite loss ends the run as diverged; the clipping of the targets would hide the explosion.
-        divergence = jnp.where(self._mark_exploded(changes), jnp.inf, self._phase.distillation_loss)
+        divergence = jnp.where(self._mark_exploded(changes), jnp.inf, divergence)
         if self._rule.needs_checks:
             divergence = jnp.where(self._has_nan, NAN_TARGETS, divergence)
-        return state, Info(self._phase.loss, divergence, self._phase.steps, join_arrays(self._sent))
+        return state, Info(self._phase.loss, divergence, self._phase.steps, join_arrays(self._sent, self._arrays))
 
     def _predict(self, logits: bool) -> jax.Array:
         arguments = self._population, self._keys.reference, self._state.devices, self._reference
@@ -93,17 +102,14 @@ class Round(ConsensusOperations):
         self._are_predictions_finite &= jnp.isfinite(outputs.sum())
         return self._falsify(outputs, logits)
 
-    def _train(self, targets: jax.Array, weights: jax.Array | None) -> jax.Array:
+    def _train(self, lesson: _Lesson) -> jax.Array:
         population = self._population
         state = self._state
-        if "predict" in self._calls:  # otherwise, a model with BatchNorm would disagree even with a copy of itself
+        # Otherwise, a model with BatchNorm would disagree even with a copy of itself.
+        if {"predict", "predict_logits"} & {*self._calls}:
             population = with_separate_passes(population)
-        if self._answered is not None:
-            answered = jnp.broadcast_to(self._answered[:, None], self._shape[:2]).astype(targets.dtype)
-            weights = answered if weights is None else answered * weights
-        if self._rule.needs_checks:
-            targets, weights = self._replace_nan(targets, weights)
-        targets = jnp.clip(targets, *population.groups[0].learner.task.bounds)
+        targets, weights = self._screen(lesson, self._answered)
+        targets = finish_targets(population, targets)
         options = self._options
         if weights is not None:
             targets, options = weigh_targets(population, state.devices, self._reference, targets, weights, options)
@@ -113,13 +119,52 @@ class Round(ConsensusOperations):
         self._state = state._replace(devices=devices)
         return self._falsify(jnp.asarray(self._phase.soft_decisions), logits=False)
 
+    def _train_privately(self) -> None:
+        state = self._state
+        devices, self._phase = self._population.train(self._keys.train, state.round, state.devices, self._problem)
+        self._state = state._replace(devices=devices)
+
+    def _distill(self, lesson: _Lesson) -> None:
+        population = self._population
+        learner = population.groups[0].learner
+        if learner.proxy:
+            raise InputError("net.distill does not work with --proxy; pass the targets to net.train")
+        check_no_training_rates(self._problem.network)
+        is_central = "central" in self._channel.for_mixing.traits
+        targets, weights = self._screen(lesson, self._network.reached if is_central else None)
+        if not lesson.loss:
+            targets = finish_targets(population, targets)
+        loss = lesson.loss or (soft_cross_entropy if learner.task.has_logits else squared_error)
+        weights = jnp.ones(self._shape[:2]) if weights is None else weights
+        weights *= self.known[..., 0]
+        scales = weights * self._shape[1] / jnp.maximum(weights.sum(1, keepdims=True), 1)
+
+        def compare(outputs: jax.Array, rows: jax.Array) -> jax.Array:
+            return rows[:, -1] * average_positions(learner.task, loss, outputs, rows[:, :-1])
+
+        rows = jnp.concatenate([targets, scales[..., None]], -1)  # so that a minibatch draws its weights, too
+        key = jax.random.fold_in(self._make_key(0), len(self._lessons))
+        arguments = key, self._state.round, self._state.devices, self._problem, self._reference, rows
+        devices, mean_loss = distill_on_reference(population, *arguments, compare, lesson.epochs, weights.any(1))
+        self._state = self._state._replace(devices=devices)
+        self._distilled.append(mean_loss)
+        self._options = [{} for _ in population.groups]  # they hold a forward pass with the old parameters
+
+    def _screen(self, lesson: _Lesson, answered: jax.Array | None) -> tuple[jax.Array, jax.Array | None]:
+        """Return the targets and their weights, which are 0 on the devices that have not been `answered`."""
+        targets, weights = lesson[:2]
+        if answered is not None:
+            shares = jnp.broadcast_to(answered[:, None], self._shape[:2]).astype(targets.dtype)
+            weights = shares if weights is None else jnp.where(shares == 0, 0, weights)
+        return self._replace_nan(targets, weights) if self._rule.needs_checks else (targets, weights)
+
     def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
         earlier_calls = self._calls.count("mix") - 1
         key = jax.random.fold_in(self._keys.mix, earlier_calls) if earlier_calls else self._keys.mix
         number = sum(not array.is_gathered for array in self._arrays) - 1
         mixer_state = self._mixer_states[number]
         before = mixer_state._replace(rows=jax.tree.map(self._read_rows, mixer_state.rows))
-        result = self._channel.for_mixing.mix(key, message, before, self._network)
+        result = self._channel.choose_mixer(self._arrays[-1]).mix(key, message, before, self._network)
         if when is not None:
             silence = message, before, jax.tree.map(jnp.zeros_like, result[2])
             result = jax.tree.map(partial(jnp.where, when), result, silence)
@@ -133,14 +178,27 @@ class Round(ConsensusOperations):
         attack_key, key = jax.random.split(self._make_key(len(self._calls)))
         sent = message
         if self._rule.sends_probabilities and (attack := self._channel.attack):
-            sent = apply_attack(*attack, attack_key, message, self._state.round)
-        decoded = compress_rows(mixer, key, sent, send)
-        rows = jnp.ones((*self._shape[:2], 1), bool) if send is None else send
-        self._sent.append(count_messages(mixer, self._arrays[-1], self._network, rows))
+            sent = apply_attack(*attack, attack_key, message.astype(float), self._state.round).astype(message.dtype)
+        decoded = self._transmit(key, sent, send)
         is_central = "central" in mixer.traits
         if is_central:
             self._answered = self._network.reached
         return deliver(self._network, is_central, message, decoded, send)
+
+    def _answer(self, message: jax.Array, send: jax.Array | None) -> jax.Array:
+        received = self._transmit(self._make_key(len(self._calls)), message, send)
+        zeros = jnp.zeros_like(received)
+        if send is not None:
+            received = jnp.where(send, received, zeros)
+        self._answered = self._network.reached
+        return received if self._answered is None else select_devices(self._answered, received, zeros)
+
+    def _transmit(self, key: jax.Array, message: jax.Array, send: jax.Array | None) -> jax.Array:
+        """Count the messages of the latest array, and return what their receivers decode."""
+        mixer = self._channel.for_gathering
+        rows = jnp.ones((*self._shape[:2], 1), bool) if send is None else send
+        self._sent.append(count_messages(mixer, self._arrays[-1], self._network, rows))
+        return compress_rows(mixer, self._arrays[-1], key, message, send)
 
     def _falsify(self, outputs: jax.Array, logits: bool) -> jax.Array:
         """Let Byzantine devices attack through their predictions, if the rule's messages may be in other units."""
@@ -159,12 +217,12 @@ class Round(ConsensusOperations):
         return jax.random.fold_in(jax.random.fold_in(self._key, 0), number)
 
     def _replace_nan(self, targets: jax.Array, weights: jax.Array | None) -> tuple[jax.Array, jax.Array | None]:
-        """Note which devices get NaN from the rule, and return finite targets and weights, which spare the models."""
+        """Note which devices get NaN or an infinite weight, and return numbers that spare the models."""
         is_nan = jnp.isnan(targets).any(-1) & self.known[..., 0]
         if weights is not None:
-            is_nan = (is_nan & (weights != 0)) | jnp.isnan(weights)
-            weights = jnp.nan_to_num(weights)
-        self._has_nan = is_nan.any(-1) & self._are_predictions_finite
+            is_nan = (is_nan & (weights != 0)) | ~jnp.isfinite(weights)
+            weights = jnp.nan_to_num(weights, posinf=0, neginf=0)
+        self._has_nan |= is_nan.any(-1) & self._are_predictions_finite
         is_replaced = jnp.isnan(targets) & self._are_predictions_finite
         return jnp.where(is_replaced, 1 / self._shape[-1], targets), weights
 
@@ -175,13 +233,14 @@ class Round(ConsensusOperations):
             return jnp.abs(array).reshape(len(array), -1).max(1)
 
         devices = self._population.size
+        exploded = jnp.zeros(devices, bool)
+        scale: Any = 1.0
         if self._population.groups[0].learner.task.has_logits:
-            scale: Any = 1.0
-            # In `tracking`, the only holder of an example multiplies its changes by the number of devices.
-            exploded = measure(self._targets) > _LARGEST_TARGET + devices
-        else:  # these targets are not clipped, so the private loss follows them
+            for targets in (lesson.targets for lesson in self._lessons if not lesson.loss):
+                # In `tracking`, the only holder of an example multiplies its changes by the number of devices.
+                exploded |= measure(targets) > _LARGEST_TARGET + devices
+        elif "train" in self._calls:  # these targets are not clipped, so the private loss follows them
             scale = 1 + measure(self._phase.soft_decisions)
-            exploded = jnp.zeros(devices, bool)
         for array in rows.values():
             if jnp.issubdtype(array.dtype, jnp.floating):
                 exploded |= measure(array) > _LARGEST_ENTRY * scale
@@ -217,8 +276,11 @@ def _map_devices(function: Callable[..., jax.Array], rows: jax.Array, *stacked: 
     return sharding.map_device_shards(apply_on_shard, rows, *stacked)
 
 
-def join_arrays(parts: list[Traffic]) -> Traffic:
+def join_arrays(parts: list[Traffic], arrays: Sequence[SentArray]) -> Traffic:
     """Join the traffic of the arrays that a rule sends; each array has kinds of messages of its own."""
+    if any(array.is_answer for array in arrays):  # then no answer is inferred from an upload
+        is_upload = [array.is_gathered and not array.is_answer for array in arrays]
+        parts = [part._replace(down={}) if drops else part for part, drops in zip(parts, is_upload, strict=True)]
     total = parts[0] if parts else Traffic()
     for number, part in enumerate(parts[1:], 2):
         renamed = [{f"{kind}{FURTHER_ARRAY}{number}": value for kind, value in kinds.items()} for kinds in part]

@@ -402,11 +402,17 @@ def prepare_inputs(
         choices["standardize"], notes = _choose_scaling(settings, dataset)
     if MATRIX in dataset.source:  # the inputs are row numbers
         choices["standardize"] = "none"
+    needs_labels = "reference_labels" in resolved.entry.traits
+    if needs_labels and settings.reference_dataset not in ("", "none"):
+        raise InputError(
+            f"{settings.algorithm} needs the labels of the reference set, which ddjax keeps only if it takes that set "
+            "from the training data; leave out --reference_dataset"
+        )
     choices |= {
         "reference_source": settings.reference_dataset if "reference_dataset" in resolved.used else "",
         "reference_dataset": reference,
         "reference_classes": tuple(filter(None, settings.reference_classes.split("+"))),
-        "reference_labels": settings.pretraining_steps > 0,
+        "reference_labels": settings.pretraining_steps > 0 or needs_labels,
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
         **{name: value for name, value in settings.split_options if name in data.SplitOptions._fields},
         "extra_test": settings.extra_test or None,

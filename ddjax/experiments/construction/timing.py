@@ -122,4 +122,7 @@ def count_device_flops(
         return examples * step_flops, batch * forward, batch * settings.distillation_epochs * step_flops
     rule = _outline_consensus(resolved, problem, population)
     predictions = max(rule.predictions if rule else 0, int("teaches_first" in entry.traits))
-    return (examples + batch) * step_flops, predictions * batch * forward, 0 * forward
+    if not rule or rule.trains_on_targets:
+        examples = examples + batch
+    epochs = rule.epochs if rule else 0
+    return examples * step_flops, predictions * batch * forward, epochs * batch * step_flops

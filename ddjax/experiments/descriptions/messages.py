@@ -19,7 +19,7 @@ from ddjax.experiments.formatting.units import format_bytes
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import COMPRESSORS, MIXERS
-from ddjax.mixing.compression import is_for_classes
+from ddjax.mixing.compression import get_variance, is_for_classes
 from ddjax.mixing.predictions import ANSWER_BITS
 from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
@@ -28,7 +28,7 @@ from ddjax.simulation.accounting import LOST
 from ddjax.types import MISSED, Traffic, working_dtype
 
 _GATHERED = {
-    ROW: "per row of {array} that devices send, {compression}",
+    ROW: "per sent row of {array}, {compression}",
     MASK: "a bit per example, which says whether its row of {array} is sent",
     EXTRA: "counted once for each byte that the compressor adds to the whole bytes of the rows of {array}",
     ANSWER: "uncompressed answer to {array}",
@@ -119,6 +119,12 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
         quantity = f"array {number or 1} of {settings.consensus}, on {{batch}} reference examples"
         if array := _find_sent_array(experiment, number):
             compressed &= array.width == count_decisions(experiment) or not _compresses_classes(settings.compressor)
+            compressed &= not array.exact_type
+            if array.is_answer:
+                quantity = f"the answer of {settings.consensus}, on {{batch}} reference examples"
+                if compressed and settings.compressor and get_variance(COMPRESSORS.parse(settings.compressor).build()):
+                    quantity += f", with at least {ANSWER_BITS} bits per number"
+                    compressed = False
             if array.is_gathered and kind in _GATHERED:
                 compression = (
                     f"compressed by {settings.compressor}" if compressed and settings.compressor else "uncompressed"

@@ -356,6 +356,10 @@ _CORRECTIONS[11] = [
         lambda runs: any(run["loss_function"] and "top_classes" in (run["compressor"] or "") for run in runs),
         "if its models have several positions per example, top_classes kept classes of all positions together",
     ),
+    (
+        lambda runs: any(run["consensus"] and run["consensus"] not in CONSENSUS.own for run in runs),
+        "if its consensus rule sends integers or Booleans, they were counted and compressed as floats",
+    ),
 ]
 
 

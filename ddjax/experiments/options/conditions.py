@@ -5,7 +5,7 @@ from typing import Any
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.settings import Settings, select_fields
-from ddjax.mixing import ATTACKS
+from ddjax.mixing import ATTACKS, MIXERS
 
 PRIVACY = select_fields(lambda field: field.privacy_level)
 BINDING = select_fields(lambda field: field.is_binding).keys()
@@ -45,4 +45,12 @@ def is_immune(algorithm: str, name: str, value: Any) -> bool:
 
 def escapes_condition(algorithm: str, name: str, value: Any) -> bool:
     """Return whether a run that ignores the setting `name` differs from a run under the setting's `value`."""
+    if name == "mixing" and not _may_be_robust(str(value)):
+        return False
     return name in ABSENT and is_in_force(name, value) and not is_immune(algorithm, name, value)
+
+
+def _may_be_robust(mixing: str) -> bool:
+    """Return whether a mixer is a robust aggregation rule, or a user's mixer, which a report never imports."""
+    entry = MIXERS.own.get(mixing.partition(":")[0])
+    return not entry or (not entry.settings and "biased" in MIXERS.parse(mixing).build().traits)

@@ -33,6 +33,8 @@ def apply_default_weight(settings: Settings, present: Collection[str]) -> Settin
     is_recommended = settings.distillation_weight != Settings.distillation_weight
     if "distillation_weight" in explicit_names or is_recommended:
         return settings
+    if entry.specialize and "distillation_weight" not in entry.specialize(entry, settings).names:
+        return settings
     changes: dict[str, Any] = {}
     optimizer = entry.fixed.get("optimizer", settings.optimizer)
     if limit and find_sgd_momentum(optimizer) is None:

@@ -247,9 +247,8 @@ def pin_parameters(settings: Settings) -> Settings:
 
 def learns_from_reference(entry: AlgorithmEntry) -> bool:
     """Return whether an algorithm uses the reference set for more than measuring disagreement."""
-    return "labels" in entry.traits or bool(
-        {"reference_batch_size", "distillation_weight", "detector"} & {*entry.names}
-    )
+    names = {"reference_batch_size", "distillation_weight", "detector"}
+    return bool(entry.traits & {"labels", "reference_labels"} or names & {*entry.names})
 
 
 def _may_send_reference(entry: AlgorithmEntry) -> bool:
@@ -259,8 +258,8 @@ def _may_send_reference(entry: AlgorithmEntry) -> bool:
 
 def _may_soften_decisions(entry: AlgorithmEntry) -> bool:
     """Return whether the temperature can change training; every learner has one, so a user's algorithm may use it."""
-    softens = "temperature" in entry.settings.values() or {"distillation_weight", "detector"} & {*entry.names}
-    return bool(softens) or not _is_transparent(entry)
+    predicts = not {"distillation_weight", "consensus", "detector"}.isdisjoint(entry.names)
+    return predicts or "temperature" in entry.settings.values() or not _is_transparent(entry)
 
 
 def _is_transparent(entry: AlgorithmEntry) -> bool:
@@ -456,6 +455,8 @@ def count_senders(resolved: ResolvedSettings) -> int:
 def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:
     """Return the selected mixer, other component or algorithm that ignores the setting `name`, for an error message."""
     entry, settings, used = resolved
+    if "consensus" in used and name in select_entry(settings.algorithm, ALGORITHMS).names:
+        return f"--consensus={settings.consensus}"
     for setting, registry in _CHOOSING.items():
         rule_only = setting == "mixing" and entry.sends  # a server does not mix over links
         if setting in used and not rule_only and any(name in choice.names for choice in registry.entries()):
