@@ -19,6 +19,7 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 
 import cloudpickle
 
+from ddjax.backend.pickles import load_code
 from ddjax.deprecated.calls import assign_entry, call_entry, read_own_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
 
@@ -240,7 +241,7 @@ class ConfiguredEntry(Entry):
 
 
 def _unpickle_entry(kind: type[Entry], fields: bytes) -> Entry:
-    return kind(**pickle.loads(fields))
+    return kind(**load_code(fields))
 
 
 E = TypeVar("E", bound=Entry)
@@ -387,7 +388,7 @@ def _unpickle_spec(text: str, objects: Collection[tuple]) -> BoundSpec:
     registries = {registry.kind: registry for registry in reversed(_registries)}
     components = []
     for kind, packed, digest, identity, *_ in objects:
-        entry = pickle.loads(packed) if isinstance(packed, bytes) else packed
+        entry = load_code(packed) if isinstance(packed, bytes) else packed
         is_hash = isinstance(identity, str)  # in a pickle of commit bc3b1599 or earlier
         components.append(NamedObject(registries[kind], entry, digest, None if is_hash else identity))
     return BoundSpec(text, components)

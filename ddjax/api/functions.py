@@ -21,6 +21,7 @@ from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError, warn_user
+from ddjax.experiments.construction.execution import restore_cache_options
 from ddjax.experiments.migration.loaders import restore_loaders
 from ddjax.experiments.options.fields import Field, Sweep, builtin_fields, stored_name
 from ddjax.experiments.options.parameters import list_shipped_fields
@@ -120,7 +121,7 @@ def train(
         request = read_keywords(keywords, sweeping=False)
         collector = RunCollector()
         waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
-        with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits:
+        with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits, restore_cache_options():
             all_callbacks = [collector, *observers]
             if verbose:
                 all_callbacks.insert(0, ProgressBar())
@@ -174,7 +175,7 @@ def _save_on_signals(function: str, verbose: bool) -> Iterator[None]:
     """Show the waits of a sweep or a study, and pass on a signal such as SIGTERM only after the `with` block."""
     waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
     try:
-        with signals.handle_signals(function, ends=False, second_raises=True), waits:
+        with signals.handle_signals(function, ends=False, second_raises=True), waits, restore_cache_options():
             yield
     except signals.Interrupted as interrupt:
         if interrupt.number != signal.SIGINT:

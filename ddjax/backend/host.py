@@ -30,9 +30,13 @@ def read_xla_flags() -> str:
     if not text or text.startswith("-"):
         return text
     try:
-        return Path(text).read_text("utf-8", "surrogateescape")
+        content = Path(text).read_text("utf-8-sig", "surrogateescape")
     except OSError as error:
         raise InputError(f"XLA_FLAGS={text!r} is neither flags nor a readable file ({error.strerror})") from None
+    flags = re.sub(r"(^|\s)#.*", "", content).strip()  # XLA would stop reading at a comment
+    if flags and not flags.startswith("-"):
+        raise InputError(f"the file XLA_FLAGS={text!r} must begin with a flag, such as --xla_dump_to=FOLDER")
+    return flags
 
 
 def available_cores() -> int:
@@ -131,18 +135,20 @@ def release_freed_memory() -> None:
 
 
 @contextlib.contextmanager
-def shrink_arenas() -> Iterator[None]:
+def shrink_arenas(own_process: bool) -> Iterator[None]:
     """Return the memory that is freed in the `with` block, even if other threads have allocated it.
 
-    glibc shrinks the end of a thread's arena only during a call of `free`, and never after `keep_freed_memory`.
+    glibc shrinks the end of a thread's arena only during a call of `free`, and never after `keep_freed_memory`, which
+    only ddjax's own processes have called. An option of glibc cannot be reset, so no other process gets one.
     """
-    for option in (_TRIM_THRESHOLD, _TOP_PAD):
+    for option in (_TRIM_THRESHOLD, _TOP_PAD) if own_process else ():
         _call_glibc("mallopt", option, 0)
     try:
         yield
     finally:
         release_freed_memory()
-        keep_freed_memory()
+        if own_process:
+            keep_freed_memory()
 
 
 def _call_glibc(function: str, *arguments: int) -> None:

@@ -1,8 +1,11 @@
 """Error messages that explain the typical mistakes of PyTorch users in JAX-traced code."""
 
 import contextlib
+import functools
+import importlib.util
 import itertools
 import linecache
+import os
 import re
 import sysconfig
 import traceback
@@ -71,7 +74,31 @@ def restore_rank_promotion(function: Callable | None = None) -> Iterator[None]:
 
 def is_users_file(path: str) -> bool:
     """Return whether `path` is a user's file, rather than part of ddjax, Python or an installed package."""
-    return not (path.startswith((*_LIBRARIES, "<frozen")) or "site-packages" in path)
+    return not (path.startswith((*_LIBRARIES, "<frozen")) or is_installed_file(path))
+
+
+@functools.lru_cache(maxsize=4096)
+def is_installed_file(path: str) -> bool:
+    """Return whether a file belongs to an installed package, which on a cluster may lie in any folder."""
+    file = Path(path)
+    if not {"site-packages", "dist-packages"}.isdisjoint(file.parts) or path.startswith(_find_dependencies()):
+        return True
+    return file.is_absolute() and any(part.name in _list_installed(part.parent) for part in (file, *file.parents))
+
+
+@functools.cache
+def _find_dependencies() -> tuple[str, ...]:
+    specs = map(importlib.util.find_spec, ("jax", "jaxlib", "flax", "optax", "numpy"))
+    return tuple(os.path.join(Path(spec.origin).parent, "") for spec in specs if spec and spec.origin)
+
+
+@functools.cache
+def _list_installed(folder: Path) -> set[str]:
+    """Return the packages and modules that an installer has recorded in a folder."""
+    with contextlib.suppress(OSError):
+        records = [path.read_text("utf-8", "replace") for path in folder.glob("*.dist-info/RECORD")]
+        return {*re.findall(r"^[^/,\n]+", "\n".join(records), re.MULTILINE)}
+    return set()
 
 
 def locate_function(function: Callable) -> str:

@@ -66,7 +66,6 @@ eval_context = Interface("jax.core:eval_context", "make_run_function")
 jaxpr_as_fun = Interface("jax.extend.core:jaxpr_as_fun", "counting messages without training")
 dce_jaxpr = Interface("jax.interpreters.partial_eval:dce_jaxpr", "a Linen model")
 get_opaque_trace_state = Interface("jax.extend.core:get_opaque_trace_state", "ddjax.method")
-backends_are_initialized = Interface("jax._src.xla_bridge:backends_are_initialized", "drawing in a second process")
 get_topology_desc = Interface("jax.experimental.topologies:get_topology_desc", "--target")
 
 _PROCESSES = "a run in several processes"

@@ -87,12 +87,6 @@ def set_interrupt_message(text: str) -> None:
     _state.hint = text
 
 
-def ignore_signals() -> None:
-    """Let this process ignore the signals that ask a command to end."""
-    for number in _NUMBERS:
-        signal.signal(number, signal.SIG_IGN)
-
-
 def describe_signal(number: int) -> str:
     """Return a text such as `interrupted (SIGTERM)` for the signal `number`."""
     return f"interrupted ({signal.Signals(number).name})"
@@ -174,6 +168,13 @@ def _watch_signals(script: str, event: threading.Event, handlers: Mapping[int, A
                 os.write(2, line.encode())
             os._exit(128 + number)
 
+    def detach_child() -> None:  # otherwise, a signal to a worker of the user's pool would end the command
+        signal.set_wakeup_fd(-1)
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=detach_child)
     former = signal.set_wakeup_fd(outbox.fileno(), warn_on_full_buffer=False)
     watcher = threading.Thread(target=watch, daemon=True)
     watcher.start()
@@ -181,6 +182,7 @@ def _watch_signals(script: str, event: threading.Event, handlers: Mapping[int, A
         yield
     finally:
         signal.set_wakeup_fd(former)
-        outbox.close()
+        outbox.shutdown(socket.SHUT_WR)  # unlike `close`, this ends the copies that forked children hold, too
         watcher.join()
+        outbox.close()
         inbox.close()

@@ -16,7 +16,6 @@ import jax
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import console, signals
-from ddjax.cli.drawing_process import start_drawing_process
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
 from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.commands import command_invocation, message_prefix
@@ -75,8 +74,7 @@ def train(command_line: CommandLine, clock: Clock) -> None:
     caller = Caller(partial(print, flush=True), _warn, lambda: bool(signals.pending_signal()), own_process=True)
     output = _Console(as_url(command_line.values["output_dir"]))
     try:
-        with start_drawing_process() as draw_in_parallel, observe_waits(WaitDisplay()):
-            caller = caller._replace(draw_in_parallel=draw_in_parallel)
+        with observe_waits(WaitDisplay()):
             outcome = run_training(command_line, [ProgressBar(), output], caller, clock)
         if outcome.status == "interrupted":
             raise signals.Interrupted(signals.pending_signal() or signal.SIGTERM)

@@ -66,14 +66,12 @@ class Caller(NamedTuple):
       own_process: true if a ddjax command started the run, and false if a user's program did. A command always writes
         an output folder, and may set JAX's floating-point precision for the whole process. A user's program writes a
         folder only if `output_dir` is set.
-      draw_in_parallel: function that calls drawing functions in other processes; if it returns false, the run draws.
     """
 
     say: Callable[[str], None] = lambda text: None
     warn: Callable[[str], None] = warn_user
     interrupted: Callable[[], bool] = lambda: False
     own_process: bool = False
-    draw_in_parallel: Callable[[Sequence[Callable[[], None]]], bool] = lambda tasks: False
 
 
 class TrainingEnd(NamedTuple):
@@ -311,10 +309,7 @@ def _draw(folder: RunFolder, caller: Caller) -> None:
     gc.collect()  # figures need less memory than the data, which reference cycles would keep
     names = ["learning_curves", "network", "partition"]
     names += [name for name in ("confusion", "timeline") if (folder.path / f"{name}.csv").exists()]
-    figures = [folder.path / f"{name}.png" for name in names]
-    if caller.draw_in_parallel([partial(_draw_figure, figure) for figure in figures]):
-        return
-    for figure in figures:
+    for figure in (folder.path / f"{name}.png" for name in names):
         try:
             _draw_figure(figure)
         except Exception as error:  # Matplotlib and its dependencies raise many kinds of errors

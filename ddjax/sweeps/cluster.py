@@ -76,10 +76,11 @@ def connect_cluster(
         import distributed
     except ImportError:
         raise InputError(f"--scheduler needs Dask, which is not installed; {install_hint('dask')}") from None
-    for name in ("distributed", "distributed.client"):
-        logging.getLogger(name).setLevel(logging.CRITICAL)  # errors are reported here, in one line each
     local = address == "local"
     with contextlib.ExitStack() as opened:
+        for logger in map(logging.getLogger, ("distributed", "distributed.client")):
+            opened.callback(logger.setLevel, logger.level)
+            logger.setLevel(logging.CRITICAL)  # errors are reported here, in one line each
         at: Any = address
         if local:
             # By default, a cluster gives up a worker that died if its successor does not start within 15 seconds.

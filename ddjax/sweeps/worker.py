@@ -139,10 +139,13 @@ _idle: list[_Accelerator] = []
 _changed = threading.Condition()
 _memo = Memo(0)
 _lookahead = Lookahead(0, 0)
+_is_own_process = False
 
 
 def start_worker(settings: Settings, own_process: bool = True) -> int:
     """Start JAX in this process, and return the number of its accelerators."""
+    global _is_own_process
+    _is_own_process = own_process
     execution.configure_jax(settings, own_process=own_process, shares_run=False)
     devices = jax.local_devices()
     capacity = max(_FEWEST_CACHED_PROGRAMS, _CACHED_PROGRAMS // len(devices))
@@ -153,7 +156,7 @@ def start_worker(settings: Settings, own_process: bool = True) -> int:
 def forget_sweep() -> None:
     """Drop the data and the programs of earlier runs; the next runs may keep data in an eighth of the free memory."""
     global _memo, _lookahead
-    with host.shrink_arenas():
+    with host.shrink_arenas(_is_own_process):
         _lookahead.close()
         for accelerator in _accelerators:
             accelerator.forget()

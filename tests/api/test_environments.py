@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("cuda", [12, 13])
-@pytest.mark.parametrize("version", ["0.99.1", jaxlib.__version__])
+@pytest.mark.parametrize("version", ["0.99.1", jaxlib.__version__, f"{jaxlib.__version__}+cluster"])
 def test_a_cuda_plugin_of_another_version_is_named_with_its_remedy(cuda, version, tmp_path, monkeypatch):
     folder = tmp_path / f"jax_cuda{cuda}_plugin-{version}.dist-info"
     folder.mkdir()
@@ -72,7 +72,8 @@ print(os.environ["XLA_FLAGS"], jax.device_count())
 
 @pytest.mark.second_tier("integration")
 def test_xla_flags_may_name_a_file(tmp_path, launch):
-    (tmp_path / "xla.flags").write_text("--xla_cpu_enable_fast_math=false\n--xla_force_host_platform_device_count=7\n")
+    flags = "# a comment\n--xla_cpu_enable_fast_math=false  # another\n--xla_force_host_platform_device_count=7\n"
+    (tmp_path / "xla.flags").write_text(flags)
     environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
     process = launch([sys.executable, "-c", FLAG_FILE], cwd=tmp_path, env=environment | {"XLA_FLAGS": "xla.flags"})
     output, errors = process.communicate()

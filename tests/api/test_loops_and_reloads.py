@@ -146,6 +146,9 @@ def test_a_loaded_run_keeps_its_round_when_its_folder_is_resumed():
 
 
 OPTIONS = {"jax_threefry_partitionable": False, "jax_default_prng_impl": "rbg", "jax_random_seed_offset": 1}
+OPTIONS |= {"jax_random_normal_mode": "high", "jax_high_dynamic_range_gumbel": True}
+OPTIONS |= {"jax_legacy_random_uniform": False}
+OPTIONS = {name: value for name, value in OPTIONS.items() if name in jax.config.values}
 
 
 @pytest.mark.parametrize("function", [ddjax.train, pytest.param(ddjax.sweep, marks=INTEGRATION)])
@@ -162,5 +165,5 @@ def test_stored_work_refuses_other_random_numbers(function, tmp_path):
         finally:
             jax.config.update(name, former)
     (path,) = (tmp_path / "stored").glob("config.json" if function is ddjax.train else "sweep.json")
-    assert json.loads(path.read_text())["prng"].keys() == OPTIONS.keys()
+    assert json.loads(path.read_text())["prng"].keys() >= OPTIONS.keys()
     function(**settings | more)

@@ -17,6 +17,7 @@ from testlib import small
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
+from ddjax.experiments import Settings
 from ddjax.experiments.options.identity import identify
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
@@ -189,3 +190,13 @@ def test_pools_take_a_method_and_return_a_run_or_its_divergence(tmp_path, launch
     (tmp_path / "pools.py").write_text(POOLS)
     output, errors = launch([sys.executable, "pools.py"], cwd=tmp_path).communicate()
     assert output.count("try a smaller learning rate") == 2, errors
+
+
+def test_loading_a_model_changes_no_local_class():
+    class Local(Net):
+        def __call__(self, x):
+            return 2 * self.layer(x)
+
+    method = Local.__call__
+    send(Settings(models=Local))
+    assert Local.__call__ is method

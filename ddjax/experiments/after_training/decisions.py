@@ -105,7 +105,10 @@ def _check_task(name: str, run: Experiment) -> None:
     if run.facts["task"] == "own":
         raise InputError(f"--metrics={name} needs class labels [B] and logits [B, K]; write a metric of your own")
     if run.facts["task"] != "classification":
-        raise InputError(f"--metrics={name} needs a classification task, but this is a regression task")
+        raise InputError(
+            f"--metrics={name} needs a classification task, but this is a regression task; if the targets are classes, "
+            "set --task=classification"
+        )
     if "next_token" in run.facts["inputs"]:
         raise InputError(f"--metrics={name} is not for next-token prediction; use --metrics=perplexity")
     if name == "roc_auc" and (classes := run.facts["outputs"]) != 2:

@@ -48,7 +48,8 @@ def _summary_lines(run: Experiment, metric: str, scores: np.ndarray) -> Iterator
 def _check_task(run: Experiment) -> None:
     if run.facts["task"] != "classification":
         raise InputError(
-            "--metrics=perplexity needs classification or next-token prediction, but this is a regression task"
+            "--metrics=perplexity needs classification or next-token prediction, but this is a regression task; "
+            "if the targets are classes, set --task=classification"
         )
 
 

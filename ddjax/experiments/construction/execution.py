@@ -32,6 +32,11 @@ _COLLECTIVE_TIMEOUTS = (
     "xla_cpu_collective_timeout_seconds",
     "xla_gpu_nccl_termination_timeout_seconds",
 )
+_CACHE_OPTIONS = (
+    "jax_enable_compilation_cache",
+    "jax_compilation_cache_dir",
+    "jax_persistent_cache_min_compile_time_secs",
+)
 _AMPERE = 8.0  # compute capability from which XLA multiplies in tf32 and bfloat16
 
 
@@ -51,8 +56,8 @@ def configure_jax(
     Args:
       settings: settings of the run.
       warn: function that is called with each warning about the machine.
-      own_process: whether the process belongs to a ddjax command. If false, the precision and the stdout of the process
-        are left unchanged.
+      own_process: whether the process belongs to a ddjax command. If false, the precision, the allocator and the stdout
+        of the process are left unchanged.
       shares_run: whether the processes of `jax.distributed` compute one run together; in a sweep, they do not.
 
     Raises:
@@ -68,7 +73,8 @@ def configure_jax(
             f"{address}, {processes} and {process}"
         )
     _check_cuda_plugins(warn)
-    keep_freed_memory()
+    if own_process:
+        keep_freed_memory()
     _enable_compilation_cache()
     _host_devices(settings.host_devices or available_cores())
     with _extend_collective_timeout():
@@ -91,11 +97,16 @@ def _check_cuda_plugins(warn: Callable[[str], None]) -> None:
     requirements = [distribution.requires for distribution in importlib.metadata.distributions(name="jax")]
     for name in sorted({*re.findall(r"jax-cuda\d+-plugin", str(requirements))}):
         plugin = next(iter(importlib.metadata.distributions(name=name)), None)
-        if plugin and plugin.version.split(".")[:3] != jaxlib.__version__.split(".")[:3]:
+        if plugin and _find_release(plugin.version) != _find_release(jaxlib.__version__):
             warn(
                 f"{name} {plugin.version} does not match jaxlib {jaxlib.__version__}, so programs may fail to compile "
                 f"for GPUs; run: pip install {name}=={jaxlib.__version__}"
             )
+
+
+def _find_release(version: str) -> list[str]:
+    """Return the first three numbers of a version, without a suffix such as `.dev1` or `+cluster`."""
+    return re.findall(r"\d+", version)[:3]
 
 
 def _start_backend() -> None:
@@ -201,6 +212,22 @@ def silence_stdout() -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
+@share_between_threads
+def restore_cache_options() -> Iterator[None]:
+    """Undo what `configure_jax` does to the compilation cache in the `with` block, which is not for a user's code."""
+    before = {name: jax.config.values[name] for name in _CACHE_OPTIONS}
+    yield
+    if before != {name: jax.config.values[name] for name in _CACHE_OPTIONS}:
+        for name, value in before.items():
+            jax.config.update(name, value)
+        _reread_cache_options()
+
+
+def _reread_cache_options() -> None:
+    if reset_cache := unstable.reset_cache.find():
+        reset_cache()
+
+
 def _enable_compilation_cache() -> None:
     """Store compiled programs in the user's cache folder if possible, unless JAX already has a cache folder."""
     # A program is half written while another process writes it, or after that was killed; JAX then compiles it again.
@@ -210,6 +237,7 @@ def _enable_compilation_cache() -> None:
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.03)  # below, reading takes as long
     if not jax.config.values["jax_compilation_cache_dir"] and (folder := cache_folder()):
         jax.config.update("jax_compilation_cache_dir", str(folder))
+        _reread_cache_options()  # JAX may already have found that it has no cache
     if (location := jax.config.values["jax_compilation_cache_dir"]) and "://" not in str(location):
         remove_truncated_entries(Path(location))
 

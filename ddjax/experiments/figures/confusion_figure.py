@@ -31,7 +31,7 @@ def render_confusion_matrix(path: Path, extension: str) -> bytes:
     side = min(4 + 0.5 * len(names), 10)
     labels = [shorten_label(name) for name in names]
     with default_style():
-        fig = Figure(figsize=(side + 1, side), layout="constrained")
+        fig = Figure(figsize=(side + 1, side), layout="compressed")
         axis = fig.subplots()
         image = axis.imshow(shares, cmap="Blues", vmin=0, vmax=1)
         fig.colorbar(image, label="fraction of the true class (mean over devices)")
@@ -47,5 +47,5 @@ def render_confusion_matrix(path: Path, extension: str) -> bytes:
                     column, row, "–" if np.isnan(share) else f"{share:.2f}", ha="center", va="center", color=text_color
                 )
         content = io.BytesIO()
-        fig.savefig(content, format=extension, dpi=120)
+        fig.savefig(content, format=extension, dpi=120, bbox_inches="tight")
     return content.getvalue()

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from ddjax.backend.mistakes import is_installed_file
 from ddjax.version import __version__
 
 _FOLDERS = (sysconfig.get_path("stdlib"), str(Path(__file__).parents[2]) + os.sep)
@@ -33,7 +34,7 @@ def is_library(value: Any) -> bool:
 
 def is_library_file(file: str) -> bool:
     """Return whether a source file belongs to a library."""
-    return file.startswith(_FOLDERS) or not {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
+    return file.startswith(_FOLDERS) or is_installed_file(file)
 
 
 def find_package(name: str) -> str:

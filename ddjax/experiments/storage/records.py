@@ -147,13 +147,14 @@ def describe_environment() -> dict:
 def read_prng_options() -> dict[str, Any]:
     """Return the options of JAX that determine which random numbers a seed gives."""
     names = "jax_default_prng_impl", "jax_threefry_partitionable", "jax_random_seed_offset"
-    return {name: jax.config.values.get(name) for name in names}
+    samplers = "jax_random_normal_mode", "jax_high_dynamic_range_gumbel", "jax_legacy_random_uniform"
+    return {name: jax.config.values.get(name) for name in (*names, *samplers)}
 
 
 def check_prng_options(stored: Mapping[str, Any], options: Mapping[str, Any]) -> None:
     """Raise `InputError` if a `stored` run or sweep began with other `options`; releases before 0.10 recorded none."""
     for name, value in stored.get("prng", {}).items():
-        if options[name] != value:
+        if None not in (value, options[name]) and options[name] != value:  # a version of JAX may lack an option
             raise InputError(
                 f"cannot continue with {name}={options[name]}, which gives other random numbers than those of the "
                 f"stored results; set the environment variable {name.upper()}={value}, or name a new folder"

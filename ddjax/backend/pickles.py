@@ -1,0 +1,42 @@
+"""Loading of a user's code that cloudpickle has stored by value."""
+
+import io
+import operator
+import pickle
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+
+def load_code(content: bytes) -> Any:
+    """Unpickle `content` without changing any class that this process has.
+
+    cloudpickle recognizes a class that it has seen before, and overwrites its methods with copies whose global
+    variables are frozen. Here, a class that its module defines stays as it is, and any other class becomes a new one.
+    """
+    return _Unpickler(io.BytesIO(content)).load()
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        is_cloudpickle = module.startswith("cloudpickle.")  # whose names of functions are part of its format
+        if is_cloudpickle and name in ("_make_skeleton_class", "_make_skeleton_enum"):
+            return partial(_make_class, found)
+        if is_cloudpickle and name == "_class_setstate":
+            return lambda kind, state: kind if _is_in_module(kind) else found(kind, state)
+        return found
+
+
+def _make_class(make: Callable[..., type], *arguments: Any) -> type:
+    known = make(*arguments)
+    *definition, _tracking_id, extra = arguments
+    return known if _is_in_module(known) else make(*definition, None, extra)
+
+
+def _is_in_module(kind: type) -> bool:
+    try:
+        return operator.attrgetter(kind.__qualname__)(sys.modules.get(kind.__module__)) is kind
+    except AttributeError:
+        return False
