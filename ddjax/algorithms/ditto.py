@@ -1,14 +1,12 @@
 """Ditto: each device trains a global model, and a personalized model that is regularized toward the global one."""
 
-from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.fedavg import CLIENT_SETTINGS, add_proximal_term
-from ddjax.algorithms.personal import build_personalized
-from ddjax.algorithms.registry import ALGORITHMS, MIXING, SAMPLING, TRAINING, AlgorithmEntry
+from ddjax.algorithms.fedavg import add_proximal_term
+from ddjax.algorithms.personal import build_personalized, register_personalized
 from ddjax.errors import check_number
 from ddjax.learning import Phase, Population, single_group
 from ddjax.mixing import Compressor
@@ -72,25 +70,5 @@ def ditto(
     return build_personalized(population, mixer, fraction, train, compressor=compressor, passes=2)
 
 
-_PERSONAL = partial(AlgorithmEntry, build=ditto, traits={"personal"}, family="personalized models")
 _SETTINGS = {"proximal_weight": "proximal_weight"}
-ALGORITHMS.add(
-    _PERSONAL(
-        "ditto",
-        settings=_SETTINGS | CLIENT_SETTINGS,
-        uses=SAMPLING,
-        sends="parameters",
-        title="Ditto",
-        recommended={"local_epochs": 1},
-    )
-)
-ALGORITHMS.add(
-    _PERSONAL(
-        "ditto_neighbors",
-        settings=_SETTINGS,
-        uses=(*TRAINING, *MIXING),
-        mixes="parameters",
-        title="Ditto on a graph",
-        recommended={"local_epochs": 1},
-    )
-)
+register_personalized("ditto", ditto, _SETTINGS, ("ditto_neighbors", "Ditto on a graph"), title="Ditto")

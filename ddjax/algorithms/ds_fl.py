@@ -7,18 +7,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.fedmd import distill_from_server
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
 from ddjax.algorithms.weaknesses import warn_of_public_statistics, warn_of_short_local_training
 from ddjax.errors import check_number
 from ddjax.learning import MIN_TEMPERATURE, Population, round_keys
-from ddjax.learning.reference_phase import (
-    check_logit_training,
-    distill_on_reference,
-    draw_reference,
-    soft_cross_entropy,
-)
+from ddjax.learning.reference_phase import check_logit_training, draw_reference, soft_cross_entropy
 from ddjax.learning.tasks import average_positions, map_positions
-from ddjax.mixing.server import server_mean
 from ddjax.types import Algorithm, DevicesState, Info, Problem, Traffic, working_dtype
 
 
@@ -57,6 +52,10 @@ def ds_fl(
     check_number("sharpening_temperature", sharpening_temperature, MIN_TEMPERATURE)
     task = population.groups[0].learner.task
     softmax = functools.partial(map_positions, task, jax.nn.softmax)
+    loss = functools.partial(average_positions, task, soft_cross_entropy)
+
+    def sharpen(mean: jax.Array) -> jax.Array:
+        return softmax(mean / sharpening_temperature)
 
     def init(key: jax.Array, problem: Problem) -> DevicesState:
         return DevicesState(jnp.zeros((), jnp.int32), population.init(key))
@@ -65,22 +64,8 @@ def ds_fl(
         keys = round_keys(key)
         reference = draw_reference(keys.reference, problem, reference_batch_size)
         devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        s = softmax(population.outputs(devices, reference))
-        reached = problem.network.at_round(keys.graph, state.round).reached
-        s = population.heard(keys.mix, state.round, s, reached)
-        targets = jnp.broadcast_to(softmax(server_mean(s, reached) / sharpening_temperature), s.shape)
-        devices, distance = distill_on_reference(
-            population,
-            keys.mix,
-            state.round,
-            devices,
-            problem,
-            reference,
-            targets,
-            functools.partial(average_positions, task, soft_cross_entropy),
-            distillation_epochs,
-            reached,
-        )
+        lesson = reference, softmax(population.outputs(devices, reference)), loss, distillation_epochs
+        devices, distance = distill_from_server(population, keys, state.round, devices, problem, *lesson, sharpen)
         messages = jnp.ones(population.size, jnp.int32)
         sent = Traffic(up={"soft decisions": messages}, down={"sharpened mean": messages})
         return DevicesState(state.round + 1, devices), Info(phase.loss, distance * phase.steps, phase.steps, sent)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
@@ -10,9 +11,9 @@ from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
 from ddjax.algorithms.weaknesses import warn_of_public_statistics, warn_of_short_local_training
 from ddjax.deprecated.calls import FEDMD_MIXER, renamed_parameters, warns_of_former_fedmd
 from ddjax.errors import InputError, check_number
-from ddjax.learning import Population, round_keys
+from ddjax.learning import Population, RoundKeys, round_keys
 from ddjax.learning.accountant import check_no_dp_sgd
-from ddjax.learning.reference_phase import check_reference_training, distill_on_reference, draw_reference
+from ddjax.learning.reference_phase import Compare, check_reference_training, distill_on_reference, draw_reference
 from ddjax.mixing.server import server_mean
 from ddjax.types import Algorithm, Device, DevicesState, Info, Problem, Traffic, working_dtype
 
@@ -122,22 +123,8 @@ def fedmd(
                 problem,
             )
         reference = draw_reference(keys.reference, problem, reference_batch_size)
-        scores = population.outputs(devices, reference)
-        reached = problem.network.at_round(keys.graph, state.round).reached
-        scores = population.heard(keys.mix, state.round, scores, reached)
-        consensus = jnp.broadcast_to(server_mean(scores, reached), scores.shape)
-        devices, distance = distill_on_reference(
-            population,
-            keys.mix,
-            state.round,
-            devices,
-            problem,
-            reference,
-            consensus,
-            mean_absolute_error,
-            distillation_epochs,
-            reached,
-        )
+        lesson = reference, population.outputs(devices, reference), mean_absolute_error, distillation_epochs
+        devices, distance = distill_from_server(population, keys, state.round, devices, problem, *lesson)
         devices, phase = population.train(keys.train, state.round, devices, problem)
         messages = jnp.ones(population.size, jnp.int32)
         sent = Traffic(up={"logits": messages}, down={"mean": messages})
@@ -160,6 +147,25 @@ def fedmd(
             )
 
     return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
+
+
+def distill_from_server(
+    population: Population,
+    keys: RoundKeys,
+    round: jax.Array,
+    devices: tuple[Device, ...],
+    problem: Problem,
+    reference: jax.Array,
+    uploads: jax.Array,
+    compare: Compare,
+    epochs: int,
+    answer: Callable[[jax.Array], jax.Array] = lambda mean: mean,
+) -> tuple[tuple[Device, ...], jax.Array]:
+    """Apply `distill_on_reference` to the server's `answer` to the mean of the `uploads` `[N, b, K]` that reach it."""
+    reached = problem.network.at_round(keys.graph, round).reached
+    mean = server_mean(population.heard(keys.mix, round, uploads, reached), reached)
+    lesson = reference, jnp.broadcast_to(answer(mean), uploads.shape), compare, epochs
+    return distill_on_reference(population, keys.mix, round, devices, problem, *lesson, reached)
 
 
 def mean_absolute_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:

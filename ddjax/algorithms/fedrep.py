@@ -8,9 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.fedavg import CLIENT_SETTINGS
-from ddjax.algorithms.personal import build_personalized, keep_local_layers
-from ddjax.algorithms.registry import ALGORITHMS, MIXING, SAMPLING, TRAINING, AlgorithmEntry
+from ddjax.algorithms.personal import build_personalized, drop_marked, keep_local_layers, register_personalized
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Phase, Population, single_group
 from ddjax.learning.layers import mark_last_layer, with_trainable_mask
@@ -70,8 +68,7 @@ def fedrep(
     mark_head = partial(mark_last_layer, group.learner, head=head)
 
     def body(params: PyTree, problem: Problem) -> PyTree:
-        """Return `params` with `None` in place of the parameters of the last layer."""
-        return jax.tree.map(lambda marked, leaf: None if marked else leaf, mark_head(problem), params)
+        return drop_marked(mark_head(problem), params)
 
     def train(
         key: jax.Array, round: jax.Array, devices: Device, received: PyTree, problem: Problem, ids: Any
@@ -135,44 +132,11 @@ def _needing_a_body(algorithm: Algorithm, mark_head: Callable[[Problem], PyTree]
     return algorithm._replace(check=check)
 
 
-_PERSONAL = partial(
-    AlgorithmEntry,
-    build=fedrep,
+_register = partial(
+    register_personalized,
     offers="",
     traits={"personal", "head"},
-    family="personalized models",
     contents=dict.fromkeys(("parameters", "value"), "parameters of all layers except the head"),
 )
-_HEAD = {"head": "head"}
-_SETTINGS = {"head_steps": "head_steps"} | _HEAD
-ALGORITHMS.add(
-    _PERSONAL(
-        "fedrep",
-        settings=_SETTINGS | CLIENT_SETTINGS,
-        uses=SAMPLING,
-        sends="parameters",
-        title="FedRep",
-        recommended={"local_epochs": 1},
-    )
-)
-ALGORITHMS.add(
-    _PERSONAL(
-        name="fedper",
-        build=fedper,
-        settings=_HEAD | CLIENT_SETTINGS,
-        uses=SAMPLING,
-        sends="parameters",
-        title="FedPer",
-        recommended={"local_epochs": 4},
-    )
-)
-ALGORITHMS.add(
-    _PERSONAL(
-        "deprl",
-        settings=_SETTINGS,
-        uses=(*TRAINING, *MIXING),
-        mixes="parameters",
-        title="DePRL",
-        recommended={"local_epochs": 1},
-    )
-)
+_register("fedrep", fedrep, {"head_steps": "head_steps", "head": "head"}, ("deprl", "DePRL"), title="FedRep")
+_register("fedper", fedper, {"head": "head"}, title="FedPer", recommended={"local_epochs": 4})

@@ -1,18 +1,21 @@
 """Personalization: each device keeps its own model, and shares parameters through a server or over a graph."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import (
+    CLIENT_SETTINGS,
     aggregate_at_server,
     client_round_info,
     clients_per_round,
     draw_clients,
     replicate_tree,
 )
+from ddjax.algorithms.registry import ALGORITHMS, MIXING, SAMPLING, TRAINING, AlgorithmEntry
 from ddjax.algorithms.server_link import init_residuals, server_link
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.errors import InputError
@@ -162,7 +165,7 @@ def keep_local_layers(
     group = population.groups[0]
 
     def part(params: PyTree, problem: Problem) -> PyTree:
-        return jax.tree.map(lambda local, leaf: None if local else leaf, stays(problem), params)
+        return drop_marked(stays(problem), params)
 
     def train(
         key: jax.Array, round: jax.Array, devices: Device, received: PyTree, problem: Problem, ids: Any
@@ -172,3 +175,20 @@ def keep_local_layers(
         return trained, part(trained.params, problem), phase
 
     return build_personalized(population, None, fraction, train, part, fill_missing, compressor)
+
+
+def drop_marked(marks: PyTree, params: PyTree) -> PyTree:
+    """Return `params` with `None` in place of the arrays for which `marks` is true."""
+    return jax.tree.map(lambda is_marked, leaf: None if is_marked else leaf, marks, params)
+
+
+def register_personalized(
+    name: str, build: Callable, settings: dict[str, str], on_graph: tuple[str, str] | None = None, **attributes: Any
+) -> None:
+    """Register an algorithm with a server and, under the name and the title `on_graph`, its form with a mixer."""
+    usual: dict[str, Any] = {"traits": {"personal"}, "recommended": {"local_epochs": 1}}
+    entry = partial(AlgorithmEntry, build=build, family="personalized models", **usual | attributes)
+    ALGORITHMS.add(entry(name, settings=settings | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
+    if on_graph:
+        name, title = on_graph
+        ALGORITHMS.add(entry(name, settings=settings, uses=(*TRAINING, *MIXING), mixes="parameters", title=title))

@@ -123,6 +123,10 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     pretraining_steps: Integers
     warmup_steps: Integers
     sharpening_temperature: Numbers
+    pull: Numbers
+    decay: Numbers
+    damping: Numbers
+    rank: Integers
     knowledge_step_size: Numbers
     knowledge_penalty: Numbers
     homogenize_after: Integers

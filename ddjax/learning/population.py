@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import inspect
 import itertools
 import math
@@ -184,13 +185,18 @@ class Population:
     sequential: bool = dataclasses.field(default=False, kw_only=True)
     _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
     _minibatch_bytes: int = dataclasses.field(default=0, kw_only=True, repr=False)  # if set, they limit a CPU's chunks
-    # Shapes that tracing has found. Populations that differ only in hyperparameters may share them.
-    _traced: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False, repr=False, compare=False)
+    # Groups, and the shapes that tracing has found for them in any population that differs only in hyperparameters.
+    _shared_shapes: tuple[Any, Any] = dataclasses.field(default=(None, None), kw_only=True, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         check_number("batch_size", self.batch_size)
         check_number("local_steps", self.local_steps, positive=True)
         check_number("local_epochs", self.local_epochs)
+
+    @functools.cached_property
+    def _traced(self) -> dict[Any, Any]:
+        groups, shapes = self._shared_shapes
+        return shapes if groups is self.groups else {}  # a copy may have other groups
 
     @property
     def size(self) -> int:

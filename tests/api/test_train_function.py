@@ -208,7 +208,7 @@ def test_editors_and_help_know_every_keyword():
     for function, keywords in ((ddjax.train, TrainKeywords), (ddjax.sweep, SweepKeywords)):
         names = inspect.signature(function).parameters.keys() - {"callbacks", "verbose"}
         parameters = {name for entry in ddjax.algorithms.ALGORITHMS.own.values() for name in entry.parameters}
-        assert names - parameters | {"output_dir"} == keywords.__optional_keys__
+        assert names | parameters | {"output_dir"} == keywords.__optional_keys__
         assert all(f"  {name}: " in function.__doc__ for name in names - {"flagfile", "output_dir"})
 
 

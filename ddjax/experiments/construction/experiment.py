@@ -243,39 +243,33 @@ def _build_resolved(
     entering: Callable[[str], None],
     tuning_options: TuningOptions,
 ) -> Experiment:
-    """Build the experiment. Unlike `resolved`, `settings` adds only the algorithm's defaults to `requested`."""
-    defaults = {name: getattr(resolved.settings, name) for name in resolved.entry.defaults}
-    settings = dataclasses.replace(requested, **defaults) if defaults else requested
+    """Build the experiment from the `resolved` settings; it keeps the `requested` ones for its records."""
+    settings = resolved.settings
     hyperparameters = factory.collect_hyperparameters(resolved)
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
-    mixer = factory.build_mixer(resolved.entry.mixes, resolved.settings, hyperparameters)
+    mixer = factory.build_mixer(resolved.entry.mixes, settings, hyperparameters)
     topology = factory.build_run_topology(resolved, mixer)
-    groups = device_groups(settings)
-    profiles = load_profiles(resolved.settings.clock, settings.devices, settings.seed)
+    profiles = load_profiles(settings.clock, settings.devices, settings.seed)
     mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in resolved.entry.traits)
-    capacity.check_memory_before_loading(resolved, topology, groups)
+    capacity.check_memory_before_loading(resolved, topology, device_groups(settings))
 
     entering("data")
     problem, facts = inputs.prepare_inputs(settings, topology, mesh.size, resolved)
     training_inputs = find_training_inputs(problem, settings)
-    groups = attach_sparse_models(groups, facts)
     host.release_freed_memory()
     _record_pretrained_models(settings, facts)
 
     entering("compiling")
-    problem, groups = _attach_customization(resolved.settings, problem, facts, groups)
+    problem, groups = _equip_devices(resolved, problem, facts, hyperparameters)
     resolved = _with_default_views(resolved, problem, facts, groups)
-    problem = draw_byzantine_devices(resolved.settings, settings.seed).poison(problem, facts["outputs"])
-    groups = _match_and_freeze_weights(resolved.settings, problem, facts, groups, hyperparameters)
-    if "pooled" in resolved.entry.traits:
-        problem, groups = _pool_devices(settings, problem, groups)
 
     # The compiled program gets only shapes, so that it does not keep the data in memory.
     shapes = tree_shapes(problem)
     step_size = factory.consensus_step_size(resolved, mixer, topology)
     hyperparameters["consensus_step_size"] = step_size or 0.0
-    assembler = _Assembler(requested, settings, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
+    black = factory.black_pixel(facts) if settings.augment else 0.0
+    assembler = _Assembler(requested, black, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
     assembler = assembler.fit_optimizers(resolved)
     assembler, default_rate = assembler.choose_defaults(resolved, topology, problem, training_inputs)
     assembler = assembler.fit_mesh(resolved, problem)
@@ -290,14 +284,26 @@ def _build_resolved(
     return fastest._replace(tuning=tuning, default_rate=default_rate)
 
 
+def _equip_devices(
+    resolved: ResolvedSettings, problem: Problem, facts: data.Metadata, hyperparameters: dict[str, Any]
+) -> tuple[Problem, list[DeviceGroup]]:
+    """Return the groups of devices with their models, losses and weights, and the problem that they train on."""
+    settings = resolved.settings
+    plain = attach_sparse_models(device_groups(settings), facts)
+    problem, customized = _attach_customization(settings, problem, facts, plain)
+    problem = draw_byzantine_devices(settings, settings.seed).poison(problem, facts["outputs"])
+    groups = _match_and_freeze_weights(settings, problem, facts, customized, hyperparameters)
+    return _pool_devices(settings, problem, groups) if "pooled" in resolved.entry.traits else (problem, groups)
+
+
 class _Assembler(NamedTuple):
     """What stays the same while an experiment is assembled with different execution strategies.
 
-    `requested` are the settings as given, and `settings` also have the defaults of the algorithm.
+    `requested` are the settings as given, and `black` is the value with which augmentation pads images.
     """
 
     requested: Settings
-    settings: Settings
+    black: float
     shapes: Problem
     facts: data.Metadata
     groups: list[DeviceGroup]
@@ -307,13 +313,9 @@ class _Assembler(NamedTuple):
     mesh: jax.sharding.Mesh
     like: Simulation | None
 
-    @property
-    def _black(self) -> float:
-        return factory.black_pixel(self.facts) if self.settings.augment else 0.0
-
     def _build_population(self, resolved: ResolvedSettings) -> Population:
         arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
-        return factory.build_population(resolved, *arguments, black=self._black)
+        return factory.build_population(resolved, *arguments, black=self.black)
 
     def fit_optimizers(self, resolved: ResolvedSettings) -> "_Assembler":
         """Attach the trees that the user's optimizers need, try a step, and note how models and optimizers are used."""
@@ -333,16 +335,16 @@ class _Assembler(NamedTuple):
     ) -> tuple["_Assembler", DefaultRate | None]:
         """Choose CHOCO's step sizes and the learning rate unless they are given, and whether to train in sequence."""
         groups = self.groups
-        values: dict[str, Any] = {**self.hyperparameters, "learning_rate": self.settings.learning_rate or SGD_RATE}
+        values: dict[str, Any] = {**self.hyperparameters, "learning_rate": resolved.settings.learning_rate or SGD_RATE}
         arguments = resolved, problem, self.facts["outputs"], groups, {**values}
         build_population = functools.partial(factory.build_population, *arguments)
         has_choco_step = self.requested.choco_step_size or "choco_step_size" in resolved.entry.fixed
-        if get_conventions(self.settings).adapts_choco_step and not has_choco_step:
+        if get_conventions(resolved.settings).adapts_choco_step and not has_choco_step:
             values |= choose_choco_steps(resolved, self.shapes, topology, values, build_population)
         if meshes.is_faster_in_sequence(self.mesh, resolved, problem, build_population):
             groups = _customize_groups(groups, sequential=True)
         default = None
-        if not self.settings.learning_rate:
+        if not resolved.settings.learning_rate:
             custom = groups[0].customization
             default = choose_learning_rate(resolved, problem, training_inputs, self.facts, custom, build_population)
             values["learning_rate"] = default.rate
@@ -357,7 +359,7 @@ class _Assembler(NamedTuple):
 
     def calibrate_noise(self, resolved: ResolvedSettings, problem: Problem) -> Problem:
         """Return the problem with the parameters of DP-SGD."""
-        settings = self.settings
+        settings = resolved.settings
         return calibrate_dp_noise(
             problem,
             self._build_population(resolved),
@@ -375,7 +377,7 @@ class _Assembler(NamedTuple):
         if self.profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = resolved._replace(settings=dataclasses.replace(resolved.settings, convolution="native"))
             speeds = build_timing(resolved, problem, self._build_population(plain), self.profiles)
-        if resolution.is_timed(resolved.entry, self.settings):
+        if resolution.is_timed(resolved.entry, resolved.settings):
             problem = problem._replace(timing=speeds)
             speeds = None
         make, simulation = self._find_simulation(resolved, problem, placed, speeds)
@@ -400,14 +402,14 @@ class _Assembler(NamedTuple):
         self, resolved: ResolvedSettings, problem: Problem, placed: Problem | None, speeds: Any
     ) -> tuple[Blueprint, Simulation]:
         """Reuse the compiled programs of `like` if they serve this run, and otherwise make a new simulation."""
-        settings = self.settings
+        settings = resolved.settings
         values = self.hyperparameters
         like = self.like
-        context = self.mesh, tree_shapes(speeds), resolved.settings.cuda_graph, settings.debug, settings.precision
-        make = Blueprint(resolved, self.shapes, self.facts["outputs"], self.groups, self._black, context)
+        context = self.mesh, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
+        make = Blueprint(resolved, self.shapes, self.facts["outputs"], self.groups, self.black, context)
         source = like and open_core(like).source
         reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
-        runs_users_code = _runs_users_code(resolved.settings)
+        runs_users_code = _runs_users_code(settings)
         if is_sharing() and not (
             settings.autotune
             or self.groups[0].customization.has_full_batches
@@ -419,7 +421,7 @@ class _Assembler(NamedTuple):
             return reused, like.with_problem(problem, values, speeds)
         simulate = EagerSimulation if settings.debug else Simulation
         # This raises errors for a wrong combination of settings before any file is written.
-        with strategies.loop_in_cuda_graph(resolved.settings.cuda_graph):
+        with strategies.loop_in_cuda_graph(settings.cuda_graph):
             return make, simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
 
     def examine(self, experiment: Experiment) -> None:
@@ -439,7 +441,7 @@ class _Assembler(NamedTuple):
             experiment.resolved, experiment.population, experiment.problem, rebuild_algorithm
         )
         facts["notes"] = [*facts["notes"], *notes]
-        for choice in enabled_measurements(self.settings):
+        for choice in enabled_measurements(experiment.resolved.settings):
             choice.entry.check(experiment)
 
     def change_strategies(

@@ -328,7 +328,7 @@ def build_population(
     minibatch_bytes = 0
     if not (settings.device_chunk or distills):  # a larger chunk shares more of its work on the reference minibatch
         minibatch_bytes = pooled * settings.batch_size * math.prod(problem.x.shape[1:]) * problem.x.dtype.itemsize
-    population = Population(
+    return Population(
         members,
         *phase,
         receiver,
@@ -336,9 +336,8 @@ def build_population(
         uniform_start=custom.uniform_start,
         sequential=sequential,
         _minibatch_bytes=minibatch_bytes,
+        _shared_shapes=(members, compute_once(architectures, dict)),
     )
-    object.__setattr__(population, "_traced", compute_once(architectures, dict))
-    return population
 
 
 def _build_local_optimizer(
