@@ -96,34 +96,38 @@ extra:
     train: getting_started/
 nav:
   - Overview: index.md
-  - Getting started: getting_started.md
-  - Examples: examples.md
-  - Flax tutorial: flax.md
-  - Federated learning tutorial: federated_tutorial.md
-  - Guides:
+  - Start:
+      - Getting started: getting_started.md
+      - Examples: examples.md
+      - Flax tutorial: flax.md
+      - Federated learning tutorial: federated_tutorial.md
+      - Python interface: python.md
+      - Troubleshooting: troubleshooting.md
+  - Methods:
       - Algorithms: algorithms.md
       - Distributed distillation: method.md
       - How it works: how_it_works.md
       - Your own consensus rule: consensus.md
+      - Extending ddjax: extending.md
+  - Data and models:
       - Data: data.md
       - Non-IID partitions: partitions.md
       - Models and local training: models.md
       - Your own loss: own_loss.md
       - PyTorch models: pytorch.md
       - Pretrained models: pretrained.md
+  - Conditions:
       - Communication: communication.md
       - Failures and Byzantine robustness: robustness.md
       - Privacy: privacy.md
-      - Experiments: experiments.md
+  - Experiments:
+      - Sweeps: experiments.md
       - Figures: figures.md
       - Batch jobs: clusters.md
       - Convergence studies: convergence.md
-      - Python interface: python.md
       - Execution: execution.md
-      - Troubleshooting: troubleshooting.md
-      - Extending ddjax: extending.md
-  - Results: results.md
-  - Published experiments: published.md
+      - Results: results.md
+      - Published experiments: published.md
   - Notebooks:
       - A first network: notebooks/first_network.ipynb
       - Your own data: notebooks/own_data.ipynb

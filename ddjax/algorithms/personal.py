@@ -188,7 +188,7 @@ def register_personalized(
     """Register an algorithm with a server and, under the name and the title `on_graph`, its form with a mixer."""
     usual: dict[str, Any] = {"traits": {"personal"}, "recommended": {"local_epochs": 1}}
     entry = partial(AlgorithmEntry, build=build, family="personalized models", **usual | attributes)
-    ALGORITHMS.add(entry(name, settings=settings | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
+    ALGORITHMS.add(entry(name=name, settings=settings | CLIENT_SETTINGS, uses=SAMPLING, sends="parameters"))
     if on_graph:
         name, title = on_graph
-        ALGORITHMS.add(entry(name, settings=settings, uses=(*TRAINING, *MIXING), mixes="parameters", title=title))
+        ALGORITHMS.add(entry(name=name, settings=settings, uses=(*TRAINING, *MIXING), mixes="parameters", title=title))
