@@ -16,7 +16,7 @@ TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing impo
 # Subpackages and top-level modules. Those on one line may import one another.
 LAYERS = (
     ("deprecated",),
-    ("types", "errors", "registry", "text_files", "commands", "phrases", "ordering", "version"),
+    ("types", "errors", "registry", "text_files", "commands", "phrases", "ordering", "pickles", "version"),
     ("stacked", "schedules"),
     ("backend",),
     ("networks", "mixing", "models"),

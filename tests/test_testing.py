@@ -52,7 +52,7 @@ VALUES = {
     "schedule_by_age": True, "balancing": "hedge", "ridge": 0.1, "learning_rate": 0.1, "distillation_epochs": 2,
     "homogenize_after": 2, "detector": "energy_roc", "warmup_steps": 2, "push_period": 2, "message_delay": 2,
     "head_steps": 2, "server_learning_rate": 0.1, "server_optimizer": None, "staleness_weight": None,
-    "buffer_size": 3, "coin_probability": 0.5, "memory_step_size": 0.5, "choco_step_size": 0.5,
+    "buffer_size": 3, "coin_probability": 0.5, "memory_step_size": 0.5, "choco_step_size": 0.5, "rank": 2,
 }  # fmt: skip
 
 

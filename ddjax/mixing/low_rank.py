@@ -45,14 +45,14 @@ def low_rank(rank: int, bits: int | None = None) -> Compressor:
         return math.ceil(numbers * bits / 8) + 2 * vectors * number_bytes()
 
     def message_bytes(shape: Shape) -> int:
-        whole = count_bytes(math.prod(shape), 1)
-        return min(whole, count_bytes(rank * sum(shape), 2 * rank)) if len(shape) == 2 else whole
+        unfactored = count_bytes(math.prod(shape), 1)
+        return min(unfactored, count_bytes(rank * sum(shape), 2 * rank)) if len(shape) == 2 else unfactored
 
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
         if message_bytes(x.shape) == count_bytes(x.size, 1):
             return round_vector(x.ravel()).reshape(x.shape)
-        left = jax.vmap(round_vector)(_find_column_space(key, x, int(rank)))
-        return left.T @ _fit_coefficients(left, x, round_vector)
+        basis = jax.vmap(round_vector)(_find_column_space(key, x, int(rank)))
+        return basis.T @ _fit_coefficients(basis, x, round_vector)
 
     return declare_contractive(per_layer(Compressor(compress, message_bytes), "matrices"))
 
@@ -74,17 +74,17 @@ def orthonormalize(rows: jax.Array) -> jax.Array:
 def _find_column_space(key: jax.Array, x: jax.Array, rank: int) -> jax.Array:
     """Return orthonormal rows `[rank, m]` that approximately span the leading left singular vectors of `x` `[m, n]`."""
     right = jax.random.uniform(key, (rank, x.shape[1]), x.dtype, -1, 1)
-    left = orthonormalize(right @ x.T)
-    return orthonormalize(left @ x @ x.T)  # one iteration costs a tree five points of accuracy, and a third gains none
+    basis = orthonormalize(right @ x.T)
+    return orthonormalize(basis @ x @ x.T)  # one iteration costs a tree five points of accuracy, and a third gains none
 
 
-def _fit_coefficients(left: jax.Array, x: jax.Array, round_vector: Callable) -> jax.Array:
-    """Return rounded rows `[R, n]` for which `left.T @ rows` is close to `x`.
+def _fit_coefficients(basis: jax.Array, x: jax.Array, round_vector: Callable) -> jax.Array:
+    """Return rounded rows `[R, n]` for which `basis.T @ rows` is close to `x`.
 
-    Each row is fitted to what the earlier rows leave, so the error shrinks even if rounding has tilted `left`.
+    Each row is fitted to what the earlier rows leave, so the error shrinks even if rounding has tilted `basis`.
     """
-    gram = left @ left.T
-    products = left @ x
+    gram = basis @ basis.T
+    products = basis @ x
 
     def fit(index: jax.Array, rows: jax.Array) -> jax.Array:
         remainder = products[index] - gram[index] @ rows

@@ -144,7 +144,7 @@ class Faulty(Network):
         Whether a link works depends only on `key` and on the link's two endpoints, not on the rest of the graph.
         """
         receivers, senders = self.inner.at_round(key, round).sent.pairs()
-        works = jax.vmap(lambda key: jax.random.bernoulli(key, 1 - self.message_loss))
+        works = jax.vmap(lambda key: jax.random.bernoulli(key, 1.0 - self.message_loss))
         servers = _link_keys(key, jnp.arange(self.devices), jnp.full(self.devices, self.devices))
         return works(_link_keys(key, receivers, senders)).reshape(receivers.shape), works(servers)
 

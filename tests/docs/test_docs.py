@@ -111,7 +111,9 @@ def test_the_reference_has_every_public_function():
     shown = {line.rsplit(".", 1)[1] for line in lines}
     assert {name for name in ddjax.__all__ if callable(getattr(ddjax, name))} <= shown
     parts = [entry.build for registry in (ALGORITHMS, MIXERS, COMPRESSORS) for entry in entries(registry)]
-    assert {f"::: {part.__module__}.{part.__name__}" for part in parts} <= lines
+    # A builder that only parses its arguments is private, and the reference shows the function that it calls.
+    public = [part for part in parts if not part.__name__.startswith("_")]
+    assert {f"::: {part.__module__}.{part.__name__}" for part in public} <= lines
 
 
 @pytest.mark.parametrize(

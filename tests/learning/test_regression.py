@@ -244,12 +244,13 @@ def test_deep_models_are_in_double_precision_too():
 @pytest.mark.parametrize("name", COMPRESSORS)
 def test_numbers_of_a_message_have_their_eight_bytes(name):
     """What is not a number (indices, levels, halves, signs) keeps its size."""
-    spec = f"{name}:2" if COMPRESSORS[name].arguments else name
+    argument = "sign" if name == "per_layer" else 2
+    spec = f"{name}:{argument}" if COMPRESSORS[name].arguments else name
     single = compressor(spec).message_bytes((5, 4))
     with jax.enable_x64(True):
         double = compressor(spec).message_bytes((5, 4))
     numbers = {"identity": 20, "uint8": 2, "sign": 1, "top_classes": 15, "top_k": 2, "random_k": 2, "qsgd": 1}
-    numbers |= {"bits": 2, "unbiased_random_k": 2, "unbiased_qsgd": 1}
+    numbers |= {"bits": 2, "unbiased_random_k": 2, "unbiased_qsgd": 1, "low_rank": 2 * (5 + 4), "per_layer": 1}
     assert double - single == 4 * numbers.get(name, 0)
 
 

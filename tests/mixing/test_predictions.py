@@ -110,7 +110,7 @@ def test_warnings_go_by_what_a_mixer_does():
 
 
 def test_a_device_that_misses_the_answer_of_a_server_keeps_its_value(problem):
-    network = Faulty(problem.network, message_loss=0.3).at_round(jax.random.key(2), 0)
+    network = Faulty(problem.network, message_loss=0.3).at_round(jax.random.key(1), 0)
     reached = np.asarray(network.reached)
     assert 1 < reached.sum() < DEVICES
     mixer = adapt_compression(ddjax.server(UNBIASED), keeps_mean=False, bounds=(0, 1))

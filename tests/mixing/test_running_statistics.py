@@ -17,7 +17,7 @@ from ddjax.models import MODELS, ModelEntry, by_name
 from ddjax.stacked import mark_statistics
 
 LOSSY = ["float16", "uint8", "sign", "top_k:0.1", "random_k:0.1", "qsgd:2", "bits:2"]
-LOSSY += ["unbiased_random_k:0.9", "unbiased_qsgd:64"]
+LOSSY += ["unbiased_random_k:0.9", "unbiased_qsgd:64", "low_rank:1:3", "per_layer:sign"]
 SMALL = {"dataset": "synthetic_classification:3:5", "devices": 4, "examples_per_device": 20, "models": "normalized"}
 
 

@@ -551,11 +551,11 @@ def promote_dtypes(first: Any, second: Any) -> Any:
     return second.dtype if hasattr(first, "dtype") and first.dtype == second.dtype else jnp.result_type(first, second)
 
 
-def map_arrays(function: Callable, x: Any, *others: Any) -> Any:
-    """Apply a function to an array, or to each array of a dictionary, and to the same entry of the `others`."""
+def map_arrays(function: Callable, x: Any, *rest: Any) -> Any:
+    """Apply a function to an array, or to each array of a dictionary, with the same entries of `rest`."""
     if isinstance(x, Mapping):
-        return {name: function(x[name], *(other[name] for other in others)) for name in x}
-    return function(x, *others)
+        return {name: function(x[name], *(arrays[name] for arrays in rest)) for name in x}
+    return function(x, *rest)
 
 
 def _to_float(x: jax.Array) -> jax.Array:

@@ -151,7 +151,7 @@ def _classify_differences(stored: Mapping[str, Any], run: SweepRun) -> _Differen
 def is_superseded(stored: Mapping[str, Any], runs: Sequence[SweepRun]) -> bool:
     """Return whether a stored run differs from a planned one only in settings that turned out to have no effect."""
     differences = (_classify_differences(stored, run) for run in runs)
-    return any(each.idle and not (each.changed or each.omitted) for each in differences)
+    return any(difference.idle and not (difference.changed or difference.omitted) for difference in differences)
 
 
 def _can_reuse(run: SweepRun, differences: _Differences) -> bool:

@@ -20,19 +20,19 @@ def load_code(content: bytes) -> Any:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
+        loaded = super().find_class(module, name)
         is_cloudpickle = module.startswith("cloudpickle.")  # whose names of functions are part of its format
         if is_cloudpickle and name in ("_make_skeleton_class", "_make_skeleton_enum"):
-            return partial(_make_class, found)
+            return partial(_make_class, loaded)
         if is_cloudpickle and name == "_class_setstate":
-            return lambda kind, state: kind if _is_in_module(kind) else found(kind, state)
-        return found
+            return lambda kind, state: kind if _is_in_module(kind) else loaded(kind, state)
+        return loaded
 
 
 def _make_class(make: Callable[..., type], *arguments: Any) -> type:
-    known = make(*arguments)
+    tracked = make(*arguments)
     *definition, _tracking_id, extra = arguments
-    return known if _is_in_module(known) else make(*definition, None, extra)
+    return tracked if _is_in_module(tracked) else make(*definition, None, extra)
 
 
 def _is_in_module(kind: type) -> bool:
