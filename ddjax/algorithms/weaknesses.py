@@ -60,9 +60,11 @@ def warn_of_rare_draws(run: Any) -> str:
     draws = settings.rounds * batch_size / size
     if batch_size >= size or not 0 < draws < _MIN_DRAWS:
         return ""
-    outline = run.algorithm.extras.get("_rule_outline")
-    if outline and outline(run.problem).predicts_first:
-        return ""
+    if trace := run.algorithm.extras.get("_rule_outline"):
+        outline = trace(run.problem)
+        has_targets = outline.trains_on_targets or outline.epochs
+        if outline.predicts_first or not has_targets:
+            return ""
     remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
     if "consensus" in used and run.problem.known is None and _takes_any_rule(get_mixer(run)):
         if settings.augment or find_rule("fresh_tracking").can_oscillate(run.topology):

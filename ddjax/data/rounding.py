@@ -19,7 +19,7 @@ def round_reference(
     Images share one range. Each column of a table, and each channel of signals, has its own.
 
     Raises:
-      InputError: the inputs are no measurements, or they are not sent.
+      InputError: the inputs are no measurements, have fewer bits already, or are not sent.
     """
     _check_roundable(dataset, problem, record, bits)
     x = np.asarray(problem.reference, float)
@@ -32,10 +32,14 @@ def round_reference(
         rounded = np.round(rounded)
     labels = problem.reference_labels
     label_bytes = 0 if labels is None else labels.nbytes // len(x)
-    range_bytes = 2 * low.size * min(dataset.x_train.dtype.itemsize, problem.reference.dtype.itemsize)
+    range_bytes = 2 * low.size * _count_bytes_per_number(dataset, problem)
     sent = math.ceil(record["known"] * x[0].size * bits / 8) + range_bytes + record["known"] * label_bytes
     record = record | {"bits": bits, "bytes_to_distribute": problem.network.devices * sent}
     return problem._replace(reference=jax.device_put(rounded.astype(problem.reference.dtype))), record
+
+
+def _count_bytes_per_number(dataset: Dataset, problem: Problem) -> int:
+    return min(dataset.x_train.dtype.itemsize, problem.reference.dtype.itemsize)
 
 
 def _check_roundable(dataset: Dataset, problem: Problem, record: ReferenceSet, bits: int) -> None:
@@ -49,6 +53,8 @@ def _check_roundable(dataset: Dataset, problem: Problem, record: ReferenceSet, b
         reason = "would garble integers that may be ids or categories (give measurements as floats)"
     elif not record["bytes_to_distribute"]:
         reason = f"has no effect, because the reference set {record['source']} costs no bytes"
+    elif bits > (stored := 8 * _count_bytes_per_number(dataset, problem)):
+        reason = f"would add traffic, because the inputs have only {stored} bits per number"
     else:
         return
     raise InputError(f"--reference_bits={bits} {reason}; leave this flag out")

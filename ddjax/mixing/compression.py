@@ -399,8 +399,8 @@ def _count_kept(part: float, shape: tuple[int, ...]) -> int:
     k = max(1, round(part * size)) if part < 1 else int(part)
     if k > size:
         raise InputError(
-            f"a compressor cannot keep {k} of the {size} numbers in a message; use at most {size}, or a fraction "
-            "below 1"
+            f"a compressor cannot keep {k} of the {size} numbers in a message or layer; use at most {size}, or a "
+            "fraction below 1"
         )
     return k
 

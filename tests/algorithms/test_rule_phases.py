@@ -111,6 +111,24 @@ def test_the_settings_of_the_joint_loss_are_not_used_without_it(function, used):
     assert resolved.used & {"temperature", "distillation_weight", "divergence", "polyak_limit"} == used
 
 
+def test_the_default_of_a_parameter_can_decide_what_a_rule_calls():
+    def repeats(s, net, passes=2):
+        net.train()
+        net.distill(net.mix(net.predict()), epochs=passes)
+
+    rule = ddjax.consensus_rule(repeats)
+    assert "polyak_limit" not in check_settings(Settings(consensus=rule)).used
+    assert "polyak_limit" not in build(**RUN, consensus=rule).resolved.used
+
+
+def test_a_rule_without_targets_gets_no_warning_that_they_lag():
+    def alone(s, net):
+        net.train()
+
+    experiment = build(**RUN, consensus=ddjax.consensus_rule(alone))
+    assert not any("lag far behind" in text for text in describe_weaknesses(experiment))
+
+
 def vote(s, net):
     mine = net.predict().argmax(-1, keepdims=True)
     votes, weights = net.gather(mine.astype(jnp.uint8))

@@ -51,11 +51,12 @@ def test_each_column_of_a_table_has_its_own_levels_and_pays_for_its_range():
     [
         ({"dataset": ([f"text {n} of {y}" for n, y in enumerate(LABELS)], LABELS)}, "token ids into other tokens"),
         ({"dataset": (TABLE, LABELS), "reference_dataset": "noise"}, "costs no bytes"),
+        ({"dataset": (IMAGES, LABELS), "reference_bits": 9}, "would add traffic"),
     ],
 )
 def test_what_cannot_be_rounded_is_refused(settings, reason):
     with pytest.raises(ddjax.InputError, match=reason):
-        build(**TINY | settings, reference_bits=4)
+        build(**TINY | {"reference_bits": 4} | settings)
 
 
 @pytest.mark.parametrize(
