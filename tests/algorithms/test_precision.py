@@ -48,6 +48,7 @@ CASES += [
     {"algorithm": "dsgd", "liars": "dissensus:0.25"},
     {"algorithm": "fedavg", "mixing": "geometric_median", "liars": "collude:0.25"},
     {"algorithm": "fedavg", "epsilon": 8.0},
+    {"algorithm": "choco", "compressor": "low_rank:1"},
 ]
 
 

@@ -213,11 +213,12 @@ def powersgd(s: Any, net: Operations, step_size: float, momentum: float, weight_
     layers = net.to_layers(net.grad(s.x) - decay + s.error, matrices=True)
     matrices = {name: layer for name, layer in layers.items() if layer.ndim == 3}
     starts = net.to_layers(s.right, matrices=True)
-    sketches = {name: starts[name][: min(rank, *m.shape[1:])] @ m.mT for name, m in matrices.items()}
-    means = net.average(layers | sketches)
-    basis = {name: orthonormalize(means[name][0]) for name in matrices}
-    right = net.average({name: basis[name] @ m for name, m in matrices.items()})
-    decoded = means | {name: basis[name].T @ right[name] for name in matrices}
+    with jax.default_matmul_precision("highest"):
+        sketches = {name: starts[name][: min(rank, *m.shape[1:])] @ m.mT for name, m in matrices.items()}
+        means = net.average(layers | sketches)
+        basis = {name: orthonormalize(means[name][0]) for name in matrices}
+        right = net.average({name: basis[name] @ m for name, m in matrices.items()})
+        decoded = means | {name: basis[name].T @ right[name] for name in matrices}
     errors = {name: layers[name] - decoded[name] if name in matrices else 0 * layers[name] for name in layers}
     starts |= {name: starts[name].at[: len(basis[name])].set(right[name][0]) for name in matrices}
     gradient = net.from_layers(decoded)[0] + decay[0]
