@@ -116,9 +116,7 @@ def test_derivatives_through_every_optimizer(float64, name):
 @pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("name", COMPRESSORS.own)
 def test_derivatives_through_every_compressor(float64, name):
-    compress = COMPRESSORS.parse(name + {"random_k": ":90"}.get(name, ":2" * len(COMPRESSORS[name].arguments))).build()[
-        0
-    ]
-    check_derivative(
-        optax.sgd, compress, name in ("sign", "top_classes", "top_k", "qsgd", "unbiased_qsgd", "bits"), 0.03, 0.1
-    )
+    arguments = {"random_k": ":90", "low_rank": ":2", "per_layer": ":float16"}
+    compressor = COMPRESSORS.parse(name + arguments.get(name, ":2" * len(COMPRESSORS[name].arguments))).build()
+    jumps = name in ("sign", "top_classes", "top_k", "qsgd", "unbiased_qsgd", "bits")
+    check_derivative(optax.sgd, compressor.compress, jumps, 0.03, 0.1)

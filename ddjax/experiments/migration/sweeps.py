@@ -169,7 +169,7 @@ def _lacks_participation(stored: Mapping[str, Any], run: SweepRun) -> bool:
     names = {"participation", "client_fraction"}
     if run.settings.algorithm not in ("ef21", "marina") or stored.get("participation") is not None:
         return False
-    return any(run.values[name] < 1 for name in names) and _list_differences(stored, run) <= names
+    return any(run.values[name] < 1 for name in names) and _classify_differences(stored, run).changed <= names
 
 
 def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
