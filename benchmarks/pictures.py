@@ -18,8 +18,9 @@ from pathlib import Path
 import matplotlib
 from common import DOCS, RUNS, make_panels, merge_legends, run_ddjax, run_study, run_sweep
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from rivals import draw_rivals
-from traffic import draw_architectures, draw_traffic
+from traffic import EQUAL, MIXED, draw_architectures, draw_traffic
 
 import ddjax
 
@@ -57,9 +58,13 @@ def save(figure: Figure, name: str) -> None:
 
 
 def readme() -> None:
-    """Run README's sweep, and copy its figure; draw the second figure from the comparison at equal traffic."""
+    """Draw README's sweep and the comparison at equal traffic; in both, dashed lines send parameters."""
     run_commands(read_blocks(ROOT / "README.md", "bash"))
-    shutil.copy("devices.png", DOCS / "readme_devices.png")
+    figure = ddjax.plot(RUNS / "readme", x="devices")
+    for line in figure.findobj(Line2D):
+        if line.get_linestyle() != "None" and not line.get_label().startswith("_"):  # not a bar or a grid line
+            line.set_linestyle("--" if "SGD" in line.get_label() else "-")
+    figure.savefig(DOCS / "readme_devices.png", dpi=300)
     draw_architectures().savefig(DOCS / "readme_traffic.png", dpi=300)
 
 
@@ -133,13 +138,8 @@ def rivals() -> None:
 
 def traffic() -> None:
     """Draw the comparison at equal traffic."""
-    save(draw_traffic(), "traffic")
-
-
-def scaling() -> None:
-    """Draw the comparison of student distillation with its rivals."""
-    results = run_sweep("scaling_mixed").query("algorithm != 'local'")
-    save(ddjax.plot(results, x="devices", width=5), "scaling")
+    save(draw_traffic(EQUAL), "traffic")
+    save(draw_traffic(MIXED), "architectures")
 
 
 def list_stale_pictures(since: float) -> list[str]:
@@ -151,7 +151,7 @@ GROUPS = {
     draw.__name__: draw
     for draw in (
         *(readme, first_sweep, examples, federated_tutorial, flax_tutorial),
-        *(studies, simulated_time, rivals, traffic, scaling),
+        *(studies, simulated_time, rivals, traffic),
     )
 }
 

@@ -17,12 +17,11 @@ from common import (
     write_table,
 )
 from consensus import consensus_rules, few_bits, tracking_on_cnns
-from defaults import default_weight, without_tuning
-from distillation import different_architectures, without_reference
+from defaults import without_tuning
+from distillation import without_reference
 from rivals import rivals
 from scaling import scaling_mixed
 from students import (
-    own_architectures,
     participation_mixed,
     students_on_cnns,
     students_on_resnets,
@@ -84,9 +83,9 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, different_architectures, logits_against_dsgd, equal_traffic, few_bits),
-        *(scaling_mixed, own_architectures, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
-        *(participation_mixed, without_reference, default_weight, without_tuning),
+        *(rivals, logits_against_dsgd, equal_traffic, few_bits),
+        *(scaling_mixed, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
+        *(participation_mixed, without_reference, without_tuning),
         *(asynchronous_server, convergence_studies, consensus_rules, tracking_on_cnns),
         *(byzantine_devices, differential_privacy),
     )

@@ -21,7 +21,6 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 
 STUDENT = "Student distillation"
-ARCHITECTURES = {"linear": "linear", "mlp_32": "MLP", "mlp_32_32": "deeper MLP"}
 
 
 def write_comparison(name: str, problems: dict[str, pd.DataFrame]) -> None:
@@ -29,12 +28,6 @@ def write_comparison(name: str, problems: dict[str, pd.DataFrame]) -> None:
     rows = next(iter(problems.values())).row.unique()
     columns = [format_cells(results, rows, STUDENT, "row") for results in problems.values()]
     write_table(name, ["algorithm", *problems], zip(rows, *columns, strict=True))
-
-
-def own_architectures() -> None:
-    """Compare the algorithms that can run if every device has its own architecture."""
-    files = {"Fashion-MNIST": "own_architectures", "CLINC150": "own_architectures_text"}
-    write_comparison("own architectures", {title: name_rows(run_sweep(file)) for title, file in files.items()})
 
 
 def participation_mixed() -> None:
@@ -48,12 +41,9 @@ def participation_mixed() -> None:
         runs["down"] = runs.bytes_received_per_device * devices / 1e6
         accuracy = final_by_seed(runs, by="row")
         for row in runs.row.unique():
-            scores = (final_by_seed(runs, f"accuracy_mean_{model}", "row")[row].mean() for model in ARCHITECTURES)
             traffic = (format_megabytes(final_by_seed(runs, way, "row")[row].mean()) for way in ("up", "down"))
-            cells = format_against(accuracy, row, STUDENT), *(f"{score:.3f}" for score in scores), *traffic
-            rows.append([f"{devices:,}", row, *cells])
-    head = ["devices", "algorithm", "all models", *ARCHITECTURES.values(), "MB sent", "MB received"]
-    write_table("participation", head, rows)
+            rows.append([f"{devices:,}", row, format_against(accuracy, row, STUDENT), *traffic])
+    write_table("participation", ["devices", "algorithm", "accuracy", "MB sent", "MB received"], rows)
 
 
 def students_on_speech() -> None:

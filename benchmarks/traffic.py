@@ -13,7 +13,8 @@ import jax
 import numpy as np
 import optax
 import pandas as pd
-from common import final_by_seed, format_against, format_megabytes, merge_legends, run_once, write_table
+from common import final_by_seed, format_against, format_megabytes, make_panels, merge_legends, run_once, write_table
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 import ddjax
@@ -144,7 +145,7 @@ RIVALS = {
     ),
 }
 NAMES = [*DISTILLATION, *RIVALS]
-COLORS = "#0072B2", "#009E73", "#CC79A7", "#D55E00", "#000000", "#E69F00", "#777777"
+COLORS = "#0072B2", "#009E73", "#CC79A7", "#E69F00", "#000000", "#777777", "#D55E00"
 DIFFERENT = ["linear", *(f"mlp_{width}" for width in range(32, 161, 16))]
 DIFFERENT += [f"mlp_{width}_64" for width in range(48, 129, 16)]
 PROBLEMS = {
@@ -153,6 +154,7 @@ PROBLEMS = {
     "four architectures": ("linear:4+mlp_32:4+mlp_64_64:4+mlp_128:4", [*NAMES[:2], *NAMES[5:]]),
     "16 architectures": ("+".join(f"{model}:1" for model in DIFFERENT), [*NAMES[:2], NAMES[5]]),
 }
+EQUAL, MIXED = [*PROBLEMS][:2], [*PROBLEMS][2:]
 
 
 @functools.cache
@@ -212,23 +214,36 @@ def run_selected() -> pd.DataFrame:
                 results = run_final(models, settings, seeds=SEEDS)
                 assert (budget >= results.MB).all(), f"{settings} exceeds {budget} MB"
                 tables.append(results.assign(problem=problem, row=name, budget=budget, validation=validation))
-    return pd.concat(tables)
+    return pd.concat(tables, ignore_index=True)
+
+
+def list_rows(problem: str) -> list[list[str]]:
+    """Return the accuracy within each budget, with the differences from the rival that is best on validation data."""
+    cells = {name: [name] for name in PROBLEMS[problem][1]}
+    for _, runs in run_selected().query("problem == @problem").groupby("budget"):
+        accuracy = final_by_seed(runs, by="row")
+        scores = runs.groupby("row").validation.first()
+        baseline = scores[scores.index.isin(RIVALS)].idxmax()
+        for name, row in cells.items():
+            row.append(format_against(accuracy, name, baseline))
+    return [[f"**{problem}**", *[""] * len(BUDGETS)], *cells.values()]
 
 
 def equal_traffic() -> None:
-    """Tabulate each budget, with the differences from the rival that is best on validation data."""
-    rows = []
-    for problem, results in run_selected().groupby("problem", sort=False):
-        cells: dict[str, dict[float, str]] = {name: {} for name in results.row.unique()}
-        for budget, runs in results.groupby("budget"):
-            accuracy = final_by_seed(runs, by="row")
-            scores = runs.groupby("row").validation.first()
-            baseline = scores[scores.index.isin(RIVALS)].idxmax()
-            for name in accuracy:
-                cells[name][budget] = format_against(accuracy, name, baseline)
-        rows.append([f"**{problem}**", *[""] * len(BUDGETS)])
-        rows += [[name, *(row[budget] for budget in BUDGETS)] for name, row in cells.items()]
-    write_table("equal traffic", ["budget", *(f"{format_megabytes(mb)} MB" for mb in BUDGETS[:-1]), "no limit"], rows)
+    """Tabulate equal and different architectures, and the share of the reference set in the traffic."""
+    head = ["budget", *(f"{format_megabytes(mb)} MB" for mb in BUDGETS[:-1]), "no limit"]
+    for table, problems in {"equal traffic": EQUAL, "mixed traffic": MIXED}.items():
+        write_table(table, head, [row for problem in problems for row in list_rows(problem)])
+    results = run_selected()
+    percent = 100 * results.bytes_reference / (1e6 * results.MB)
+    ranges = percent.groupby([results.row, results.budget]).agg(format_range)
+    write_table("reference share", head, [[name, *ranges[name]] for name in NAMES[:2]])
+
+
+def format_range(percent: pd.Series) -> str:
+    """Format the lowest and the highest percentage, or only one if they are equal after rounding."""
+    ends = dict.fromkeys(round(end) for end in (percent.min(), percent.max()))
+    return "–".join(map(str, ends)) + " %"
 
 
 def choose_style(name: str) -> dict[str, str]:
@@ -237,32 +252,32 @@ def choose_style(name: str) -> dict[str, str]:
     return style | {"color": COLORS[NAMES.index(name)]}
 
 
-def draw_traffic() -> Figure:
-    """Draw the accuracy of the selected settings against their traffic, with a panel for each problem."""
-    figure = Figure(figsize=(6.75, 3.2), layout="constrained")
-    panels = figure.subplots(1, len(PROBLEMS), sharey=True)
-    for axis, (problem, results) in zip(panels, run_selected().groupby("problem", sort=False), strict=True):
-        for name, runs in results.drop_duplicates(["row", "MB", "seed"]).groupby("row", sort=False):
-            means = runs.groupby("MB").accuracy_mean.mean()
-            axis.plot(means.index, means, label=name, **choose_style(name))
-        axis.set(title=problem, xscale="log", xlabel="total traffic (MB)", ylabel="test accuracy")
+def draw_problem(axis: Axes, problem: str) -> None:
+    """Draw each algorithm's accuracy against its traffic, with 95 % intervals over the seeds."""
+    results = run_selected().query("problem == @problem").drop_duplicates(["row", "MB", "seed"])
+    for name, runs in results.groupby("row", sort=False):
+        accuracy = 100 * runs.pivot(index="MB", columns="seed", values="accuracy_mean")
+        means, halves = zip(*map(confidence_interval, accuracy.to_numpy()), strict=True)
+        axis.errorbar(accuracy.index, means, halves, label=name, elinewidth=0.8, capsize=1.5, **choose_style(name))
+    axis.set(xscale="log", xlabel="total traffic (MB)", ylabel="mean test accuracy (%)")
+    axis.xaxis.set_major_formatter("{x:g}")
+    axis.grid(alpha=0.3)
+
+
+def draw_traffic(problems: Sequence[str]) -> Figure:
+    """Draw the accuracy of the selected settings against their traffic, with a panel for each of two problems."""
+    figure, panels = make_panels(height=3.0)
+    for axis, problem in zip(panels, problems, strict=True):
+        draw_problem(axis, problem)
+        axis.set(title=problem)
         axis.legend()
     merge_legends(figure)
     return figure
 
 
 def draw_architectures() -> Figure:
-    """Draw the problem with four architectures alone and with intervals, for README."""
-    results = run_selected().query("problem == 'four architectures'").drop_duplicates(["row", "MB", "seed"])
+    """Draw the problem in which all architectures differ, for README."""
     figure = Figure(figsize=(3.25, 3.42), layout="constrained")
-    axis = figure.subplots()
-    for name, runs in results.groupby("row", sort=False):
-        accuracy = 100 * runs.pivot(index="MB", columns="seed", values="accuracy_mean")
-        means, halves = zip(*map(confidence_interval, accuracy.to_numpy()), strict=True)
-        label = name.removesuffix(", rule of the paper")
-        axis.errorbar(accuracy.index, means, halves, label=label, elinewidth=0.8, capsize=1.5, **choose_style(name))
-    axis.set(xscale="log", xlabel="total traffic (MB)", ylabel="mean test accuracy (%)")
-    axis.xaxis.set_major_formatter("{x:g}")
-    axis.grid(alpha=0.3)
+    draw_problem(figure.subplots(), "16 architectures")
     figure.legend(loc="outside lower center", frameon=False, handlelength=3, labelspacing=0.2)
     return figure
