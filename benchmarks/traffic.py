@@ -278,6 +278,9 @@ def draw_traffic(problems: Sequence[str]) -> Figure:
 def draw_architectures() -> Figure:
     """Draw the problem in which all architectures differ, for README."""
     figure = Figure(figsize=(3.25, 3.42), layout="constrained")
-    draw_problem(figure.subplots(), "16 architectures")
+    axis = figure.subplots()
+    draw_problem(axis, "16 architectures")
+    axis.set_xticks(BUDGETS[:-1])
+    axis.minorticks_off()
     figure.legend(loc="outside lower center", frameon=False, handlelength=3, labelspacing=0.2)
     return figure
