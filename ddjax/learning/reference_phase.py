@@ -154,6 +154,17 @@ def distill_on_reference(
 
     Returns:
       The updated devices, and each device's mean loss over the steps, `[N]`. The loss is measured before each step.
+
+    Examples:
+      >>> population = ddjax.Population([ddjax.Group(learner, 8)], batch_size=16)
+      >>> key = jax.random.key(0)
+      >>> x = problem.reference[:32]
+      >>> uniform = jax.numpy.full((8, 32, 10), 0.1)
+      >>> devices, loss = ddjax.learning.distill_on_reference(
+      ...     population, key, 0, population.init(key), problem, x, uniform, optax.softmax_cross_entropy, epochs=2
+      ... )
+      >>> loss.shape
+      (8,)
     """
     size = reference.shape[0]
     batch = min(population.batch_size or size, size)
