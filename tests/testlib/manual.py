@@ -186,6 +186,7 @@ _INPUTS = {
     "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
     # The Flax tutorial holds out more images than the file above has, so this entry replaces that file.
     '"eval_examples": 2000': lambda: _write_images("fashion_mnist", (28, 28), count=3000, tests=2000),
+    "--eval_examples=1000": lambda: _write_images("fashion_mnist", (28, 28), tests=1000),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
     "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),

@@ -14,7 +14,7 @@ from ddjax.mixing.compression import COMPRESSORS
 from ddjax.networks.topology import TOPOLOGIES
 from testlib.tiny_runs import NEEDS, SMALL_MODEL, distinct_algorithms
 
-_ARGUMENTS = {"P": "0.1", "R": "0.3", "SPEC+SPEC": "ring+path"}  # any other argument is 4
+_ARGUMENTS = {"P": "0.1", "R": "0.3", "SPEC": "sign", "SPEC+SPEC": "ring+path"}  # any other argument is 4
 COMBINATIONS = [
     "tree_dsgd compressor=sign",
     "tree_dsgd compressor=qsgd:4 topology=random_regular:4",
