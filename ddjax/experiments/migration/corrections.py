@@ -350,7 +350,8 @@ _CORRECTIONS[11] = [
     ),
     (
         lambda runs: any(run["temperature"] != 1 for run in runs),
-        "if you use its perplexity or its disagreement, they were measured at the temperature of distillation",
+        "if you use its perplexity, ensemble accuracy or disagreement, they were measured at the temperature of "
+        "distillation",
     ),
     (
         lambda runs: any(run["loss_function"] and "top_classes" in (run["compressor"] or "") for run in runs),
