@@ -3,12 +3,13 @@
 import contextlib
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import NamedTuple
 
 import jax
 from jax.sharding import Mesh
 
+from ddjax.backend.arenas import make_trimmable_pool
 from ddjax.backend.compiler_threads import CompilerThreads
 from ddjax.backend.memory_maps import count_spare_maps
 from ddjax.simulation.simulation import Simulation, drop_data
@@ -40,7 +41,7 @@ class Lookahead:
 
     def __init__(self, threads: int, memory: float):
         self.compiler = CompilerThreads(threads) if threads else None
-        self._tracer = ThreadPoolExecutor(1, "tracer")
+        self._tracer = make_trimmable_pool(1, "tracer")
         self._memory = memory
         self._entries: dict[tuple, _Entry] = {}
         self._lock = threading.Lock()

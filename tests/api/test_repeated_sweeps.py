@@ -22,4 +22,4 @@ for seed in range(6):
 def test_sweeps_over_50_megabytes_do_not_grow_the_process(tmp_path):
     output = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, check=True, timeout=600)
     megabytes = [*map(float, output.stdout.split())]
-    assert megabytes[-1] - max(megabytes[:2]) < 150
+    assert megabytes[-1] - max(megabytes[:2]) < 75
