@@ -86,7 +86,7 @@ def default_style(changes: Mapping[Any, Any] | None = None) -> Iterator[None]:
     Args:
       changes: parameters of Matplotlib that differ from the defaults.
     """
-    with _DRAWING, matplotlib.rc_context(), warnings.catch_warnings(record=True) as caught:
+    with _DRAWING, matplotlib.rc_context(), _accept_other_weights(), warnings.catch_warnings(record=True) as caught:
         matplotlib.rcdefaults()
         installed = {font.name for font in font_manager.fontManager.ttflist}
         matplotlib.rcParams["font.family"] = ["DejaVu Sans", *(name for name in FONTS if name in installed)]
@@ -97,6 +97,21 @@ def default_style(changes: Mapping[Any, Any] | None = None) -> Iterator[None]:
             _log_missing_glyphs()
         else:
             warnings.warn_explicit(warning.message, warning.category, warning.filename, warning.lineno)
+
+
+@contextlib.contextmanager
+def _accept_other_weights() -> Iterator[None]:
+    """Drop Matplotlib's warning that a font lacks a weight; several of `FONTS` have only one."""
+
+    def is_relevant(record: logging.LogRecord) -> bool:
+        return "Failed to find font weight" not in record.getMessage()
+
+    logger = logging.getLogger(font_manager.__name__)
+    logger.addFilter(is_relevant)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_relevant)
 
 
 @functools.cache

@@ -1,5 +1,6 @@
 """Letters in figures."""
 
+import logging
 import warnings
 
 import pytest
@@ -20,3 +21,13 @@ def test_letters_come_from_another_font_or_one_line_says_so(tmp_path, monkeypatc
                 figure.savefig(tmp_path / name)
     assert not caught
     assert caplog.text.count("no installed font has") == lines
+
+
+def test_a_fallback_font_without_bold_letters_causes_no_warning(monkeypatch, caplog):
+    monkeypatch.setattr(figure_style, "FONTS", ("cmr10",))
+    with figure_style.default_style():
+        figure = figure_style.Figure()
+        figure.suptitle("a title", fontweight="bold")
+        figure.draw_without_rendering()
+    assert not caplog.records
+    assert not logging.getLogger("matplotlib.font_manager").filters
