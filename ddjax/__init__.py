@@ -88,7 +88,7 @@ from ddjax.version import __version__ as __version__
 if TYPE_CHECKING:
     from ddjax.api.figures import plot
     from ddjax.api.functions import report, sweep, train
-    from ddjax.api.methods import consensus_rule, method
+    from ddjax.api.methods import consensus_rule, method, protocol
     from ddjax.api.run_function import make_run_function
     from ddjax.api.studies import convergence
     from ddjax.experiments.runner import Callback, RunState
@@ -106,6 +106,7 @@ else:
         "make_run_function": "ddjax.api.run_function",
         "method": "ddjax.api.methods",
         "plot": "ddjax.api.figures",
+        "protocol": "ddjax.api.methods",
         "report": "ddjax.api.functions",
         "sweep": "ddjax.api.functions",
         "train": "ddjax.api.functions",
@@ -207,6 +208,7 @@ __all__ = [
     "pfedme",
     "plot",
     "pool",
+    "protocol",
     "push_sum",
     "qffl",
     "quasi_global_momentum",

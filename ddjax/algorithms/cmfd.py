@@ -5,17 +5,17 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_public_statistics
+from ddjax.algorithms.weaknesses import warn_of_fewer_than_two_bits, warn_of_public_statistics
 from ddjax.errors import check_number
-from ddjax.learning import CLASSIFICATION, Population, round_keys
+from ddjax.learning import CLASSIFICATION, Population
 from ddjax.learning.reference_phase import (
     check_logit_training,
-    distill_on_reference,
-    draw_reference,
 )
 from ddjax.learning.tasks import average_positions, map_positions
-from ddjax.mixing.inboxes import mixer_from_rule
+from ddjax.mixing import Compressor
 from ddjax.mixing.registry import OVER_LINKS
 from ddjax.registry import Argument
 from ddjax.stacked import fill_missing
@@ -23,13 +23,9 @@ from ddjax.types import (
     Algorithm,
     Device,
     DevicesState,
-    Info,
     Learner,
-    MixerState,
     Problem,
     PyTree,
-    Traffic,
-    working_dtype,
 )
 
 
@@ -40,6 +36,7 @@ def cmfd(
     reference_batch_size: int,
     sharing_rate: float = 1.0,
     divergence: str = "squared_euclidean",
+    compressor: Compressor | None = None,
 ) -> Algorithm:
     """Consensus-based multi-hop federated distillation (CMFD; Taya et al., IEEE TSIPN 2022, algorithm 2).
 
@@ -56,6 +53,7 @@ def cmfd(
       sharing_rate: `ε ≥ 0`, the step size for fitting the neighbours' outputs; with 0, the devices learn alone.
       divergence: `squared_euclidean` for the squared error, averaged over the classes; or another name in
         `DIVERGENCES`, such as `cross_entropy`, which the authors' code also offers.
+      compressor: compression of the messages, without error feedback.
 
     Raises:
       InputError: `ε` is negative. `Algorithm.check` raises this error if the task is regression.
@@ -65,8 +63,6 @@ def cmfd(
       {'value': 1280}
     """
     check_number("sharing_rate", sharing_rate)
-    mixer = mixer_from_rule(_mean_of_neighbors, name="cmfd", weights="links")
-
     task = population.groups[0].learner.task
     loss = CLASSIFICATION.divergence(divergence)
 
@@ -90,34 +86,21 @@ def cmfd(
     groups = [group._replace(learner=with_plain_steps(group.learner)) for group in population.groups]
     students = dataclasses.replace(population, groups=groups)
 
-    def init(key: jax.Array, problem: Problem) -> DevicesState:
-        return DevicesState(jnp.zeros((), jnp.int32), population.init(key))
-
-    def round(key: jax.Array, state: DevicesState, problem: Problem) -> tuple[DevicesState, Info]:
-        keys = round_keys(key)
-        reference = draw_reference(keys.reference, problem, reference_batch_size)
-        devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        s = map_positions(task, jax.nn.softmax, population.outputs(devices, reference))
-        s = population.heard(keys.mix, state.round, s, None)
-        network = problem.network.at_round(keys.graph, state.round)
-        targets, _, sent = mixer.mix(keys.mix, s, MixerState(), network)
+    def step(state: DevicesState, net: ProtocolOperations) -> None:
+        net.train()
+        s = map_positions(task, jax.nn.softmax, net.predict(logits=True))
+        targets = net.mix(s, rule=_mean_of_neighbors, name="value")
         informed = targets.any((1, 2))
         if by_degree:
-            degrees = jnp.zeros(len(s)).at[network.received.pairs()[0]].add(network.received.links())
+            received = net._network.received
+            degrees = jnp.zeros(len(s)).at[received.pairs()[0]].add(received.links())
             targets = jnp.concatenate([targets, jnp.broadcast_to(degrees[:, None, None], (*s.shape[:2], 1))], -1)
-        devices, distance = distill_on_reference(
-            students, keys.mix, state.round, devices, problem, reference, targets, compare, 1, informed
-        )
-        return DevicesState(state.round + 1, devices), Info(phase.loss, distance * phase.steps, phase.steps, sent)
-
-    def message_bytes(problem: Problem) -> Traffic:
-        return Traffic({"value": reference_batch_size * population.outputs_count(problem) * working_dtype().itemsize})
+        net._distill(students, net.reference, targets, compare, 1, informed)
 
     def check(problem: Problem) -> None:
-        population.check(problem)
         check_logit_training(population, problem, "cmfd", reference_batch_size)
 
-    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
+    return build_protocol(Setup(population, compressor, reference_batch_size, has_graph=True), step, check=check)
 
 
 def _mean_of_neighbors(values: jax.Array, weights: jax.Array) -> jax.Array:
@@ -137,13 +120,13 @@ ALGORITHMS.add(
         "cmfd",
         cmfd,
         (Argument("degree", _parse_degree, optional=True),),
-        settings={name: name for name in ("reference_batch_size", "sharing_rate", "divergence")},
+        settings={name: name for name in ("reference_batch_size", "sharing_rate", "divergence", "compressor")},
         uses=(*ATTACKABLE, *OVER_LINKS, "position_mask"),
         traits={"digests"},
         sends="soft_decisions",
         contents={"value": "{batch} {decisions}"},
         title="CMFD",
         recommended={"local_epochs": 1, "reference_batch_size": 0},
-        warnings=(warn_of_public_statistics,),
+        warnings=(warn_of_public_statistics, warn_of_fewer_than_two_bits),
     )
 )

@@ -5,16 +5,21 @@ import math
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 
-from ddjax.algorithms.fedmd import distill_from_server
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_public_statistics, warn_of_short_local_training
+from ddjax.algorithms.weaknesses import (
+    warn_of_fewer_than_two_bits,
+    warn_of_public_statistics,
+    warn_of_short_local_training,
+)
 from ddjax.errors import check_number
-from ddjax.learning import MIN_TEMPERATURE, Population, round_keys
-from ddjax.learning.reference_phase import check_logit_training, draw_reference, soft_cross_entropy
-from ddjax.learning.tasks import average_positions, map_positions
-from ddjax.types import Algorithm, DevicesState, Info, Problem, Traffic, working_dtype
+from ddjax.learning import MIN_TEMPERATURE, Population
+from ddjax.learning.reference_phase import check_logit_training, soft_cross_entropy
+from ddjax.learning.tasks import map_positions
+from ddjax.mixing import Compressor
+from ddjax.types import Algorithm, DevicesState, Problem
 
 
 def ds_fl(
@@ -23,6 +28,7 @@ def ds_fl(
     reference_batch_size: int,
     distillation_epochs: int = 1,
     sharpening_temperature: float = 0.1,
+    compressor: Compressor | None = None,
 ) -> Algorithm:
     """DS-FL with entropy reduction aggregation (Itahara et al., IEEE TMC 2021, algorithm 1).
 
@@ -40,6 +46,7 @@ def ds_fl(
       reference_batch_size: `b`, number of public examples drawn without replacement in each round.
       distillation_epochs: number of epochs for which devices train on these examples in each round.
       sharpening_temperature: `T`, the temperature of the targets.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: `T` is below `learning.MIN_TEMPERATURE`.
@@ -52,33 +59,17 @@ def ds_fl(
     check_number("sharpening_temperature", sharpening_temperature, MIN_TEMPERATURE)
     task = population.groups[0].learner.task
     softmax = functools.partial(map_positions, task, jax.nn.softmax)
-    loss = functools.partial(average_positions, task, soft_cross_entropy)
 
-    def sharpen(mean: jax.Array) -> jax.Array:
-        return softmax(mean / sharpening_temperature)
-
-    def init(key: jax.Array, problem: Problem) -> DevicesState:
-        return DevicesState(jnp.zeros((), jnp.int32), population.init(key))
-
-    def round(key: jax.Array, state: DevicesState, problem: Problem) -> tuple[DevicesState, Info]:
-        keys = round_keys(key)
-        reference = draw_reference(keys.reference, problem, reference_batch_size)
-        devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        lesson = reference, softmax(population.outputs(devices, reference)), loss, distillation_epochs
-        devices, distance = distill_from_server(population, keys, state.round, devices, problem, *lesson, sharpen)
-        messages = jnp.ones(population.size, jnp.int32)
-        sent = Traffic(up={"soft decisions": messages}, down={"sharpened mean": messages})
-        return DevicesState(state.round + 1, devices), Info(phase.loss, distance * phase.steps, phase.steps, sent)
-
-    def message_bytes(problem: Problem) -> Traffic:
-        size = reference_batch_size * population.outputs_count(problem) * working_dtype().itemsize
-        return Traffic(up={"soft decisions": size}, down={"sharpened mean": size})
+    def step(state: DevicesState, net: ProtocolOperations) -> None:
+        net.train()
+        mean = net.upload(softmax(net.predict(logits=True)), name="soft decisions")
+        targets = net.broadcast(softmax(mean / sharpening_temperature), name="sharpened mean")
+        net.distill(targets, soft_cross_entropy, distillation_epochs)
 
     def check(problem: Problem) -> None:
-        population.check(problem)
         check_logit_training(population, problem, "ds_fl", reference_batch_size)
 
-    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
+    return build_protocol(Setup(population, compressor, reference_batch_size), step, check=check)
 
 
 def _warn_of_flat_targets(run: Any) -> str:
@@ -93,11 +84,12 @@ def _warn_of_flat_targets(run: Any) -> str:
     )
 
 
+_SETTINGS = "reference_batch_size", "distillation_epochs", "sharpening_temperature", "compressor"
 ALGORITHMS.add(
     AlgorithmEntry(
         "ds_fl",
         ds_fl,
-        settings={name: name for name in ("reference_batch_size", "distillation_epochs", "sharpening_temperature")},
+        settings={name: name for name in _SETTINGS},
         uses=(*WITH_SERVER, "position_mask"),
         sends="soft_decisions",
         contents={
@@ -106,6 +98,11 @@ ALGORITHMS.add(
         },
         title="DS-FL",
         recommended={"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
-        warnings=(_warn_of_flat_targets, warn_of_short_local_training, warn_of_public_statistics),
+        warnings=(
+            _warn_of_flat_targets,
+            warn_of_short_local_training,
+            warn_of_public_statistics,
+            warn_of_fewer_than_two_bits,
+        ),
     )
 )

@@ -3,18 +3,29 @@
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.fedavg import replicate_tree
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
+from ddjax.algorithms.heterogeneous import (
+    HETEROGENEOUS,
+    SHARED,
+    State,
+    download_class_means,
+    train_participants,
+    upload_class_means,
+)
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS
-from ddjax.algorithms.weaknesses import warn_of_common_test_set
+from ddjax.algorithms.weaknesses import warn_of_common_test_set, warn_of_fewer_than_four_bits
 from ddjax.errors import check_number
-from ddjax.learning import LossTerm, Phase, Population, class_means
+from ddjax.learning import LossTerm, Population, class_means
 from ddjax.learning.class_means import ClassMeans
 from ddjax.learning.reference_phase import soft_cross_entropy
-from ddjax.types import Activations, Algorithm, Problem, Traffic
+from ddjax.mixing import Compressor
+from ddjax.types import Activations, Algorithm
 
 
-def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Algorithm:
+def fed_distill(
+    population: Population, *, extra_loss_weight: float = 1.0, compressor: Compressor | None = None
+) -> Algorithm:
     """Federated distillation (FD; Jeong et al. 2018, algorithm 1), which needs no reference set.
 
     A device sends its mean softmax output for each class that it saw in its local steps. The server averages these
@@ -28,6 +39,7 @@ def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Al
     Args:
       population: the devices; their architectures may differ.
       extra_loss_weight: `γ ≥ 0`, the weight of the distillation term; with 0, the devices learn alone.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: the task is regression, or a learner uses DP-SGD.
@@ -43,22 +55,17 @@ def fed_distill(population: Population, *, extra_loss_weight: float = 1.0) -> Al
         _sum_soft_decisions,
     )
 
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, ClassMeans]:
-        classes = population.outputs_count(problem)
-        return devices, ClassMeans(jnp.zeros((classes, classes)), jnp.zeros(classes, bool))
+    def start(net: ProtocolOperations) -> State:
+        classes = population.outputs_count(net.problem)
+        return State(jnp.int32(0), net.devices, ClassMeans(jnp.zeros((classes, classes)), jnp.zeros(classes, bool)))
 
-    def step(turn: Turn, devices: Devices, received: ClassMeans) -> tuple[Devices, ClassMeans, Phase, Traffic]:
-        targets = replicate_tree(received.means, population.size)  # 0 for a class without a mean, so its term is 0
-        devices, phase = turn.train(population, devices, term=term, arrays=targets)
-        sent = class_means.to_class_means(*phase.collected)
-        counts = class_means.count_class_means("class mean", turn.answers, sent, received)
-        return devices, class_means.average_class_means(sent, received), phase, counts
+    def step(state: State, net: ProtocolOperations) -> dict[str, ClassMeans]:
+        received = download_class_means(net, "class mean", state.server)  # a missing mean is 0, and so is its term
+        collected = train_participants(net, population, term=term, arrays=received.means)
+        sent = upload_class_means(net, "class mean", class_means.to_class_means(*collected))
+        return {"server": class_means.average_class_means(sent, state.server)}
 
-    def message_bytes(problem: Problem) -> Traffic:
-        size = class_means.class_mean_bytes(population.outputs_count(problem))
-        return Traffic(up={"class mean": size}, down={"class mean": size})
-
-    return build_heterogeneous(population, init, step, message_bytes)
+    return build_protocol(Setup(population, compressor), step, start, SHARED)
 
 
 def _sum_soft_decisions(seen: Activations, weights: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -70,10 +77,10 @@ ALGORITHMS.add(
     HETEROGENEOUS(
         "fed_distill",
         fed_distill,
-        settings={"extra_loss_weight": "extra_loss_weight"},
+        settings={name: name for name in ("extra_loss_weight", "compressor")},
         contents=_CONTENTS,
         title="FedDistill",
         recommended={"local_epochs": 1},
-        warnings=(warn_of_common_test_set,),
+        warnings=(warn_of_common_test_set, warn_of_fewer_than_four_bits),
     )
 )

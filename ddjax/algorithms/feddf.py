@@ -8,9 +8,10 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.fedavg import replicate_tree
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn
+from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices
 from ddjax.algorithms.parameter_exchange import group_by_architecture
 from ddjax.algorithms.per_architecture import average_per_architecture
+from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.weaknesses import warn_of_public_statistics
 from ddjax.learning import Group, Population
@@ -75,8 +76,10 @@ def feddf(
         groups.append(Group(learner._replace(restart=restart, update=update), 1))
     students = dataclasses.replace(population, groups=groups)
 
-    def fuse(turn: Turn, devices: Devices, models: list[PyTree]) -> list[PyTree]:
-        keys, _, problem, reached = turn
+    def fuse(net: ProtocolOperations, devices: Devices, models: list[PyTree]) -> list[PyTree]:
+        keys = net._keys
+        problem = net.problem
+        reached = net._reached
         reference = draw_reference(keys.reference, problem, reference_batch_size)
         reference = augment_reference(population, keys.reference, reference)
         targets = map_positions(task, jax.nn.softmax, server_mean(population.outputs(devices, reference), reached))
@@ -84,9 +87,9 @@ def feddf(
             jax.vmap(group.learner.restart)(replicate_tree(model, 1))
             for group, model in zip(groups, models, strict=True)
         )
-        targets, active = replicate_tree((targets, turn.answers.any()), len(groups))
+        targets, active = replicate_tree((targets, net.participants.any()), len(groups))
         lesson = reference, targets, compare, server_epochs, active
-        trained, _ = distill_on_reference(students, keys.mix, turn.round, averages, problem, *lesson)
+        trained, _ = distill_on_reference(students, keys.mix, net._round, averages, problem, *lesson)
         return [jax.tree.map(lambda leaf: leaf[0], student.params) for student in trained]
 
     averaging = average_per_architecture(population, compressor, fuse)

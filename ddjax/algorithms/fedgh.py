@@ -1,18 +1,35 @@
 """FedGH: a server trains a common last layer for devices whose architectures may differ."""
 
 import jax
+import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
+from ddjax.algorithms.heterogeneous import (
+    HETEROGENEOUS,
+    SHARED,
+    State,
+    train_participants,
+    upload_class_means,
+)
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS
-from ddjax.algorithms.weaknesses import warn_of_common_test_set
+from ddjax.algorithms.weaknesses import warn_of_common_test_set, warn_of_fewer_than_four_bits
 from ddjax.errors import check_number
-from ddjax.learning import Phase, Population, class_means
+from ddjax.learning import Population, class_means
 from ddjax.learning.heads import Head, Heads
-from ddjax.types import Algorithm, Problem, Traffic, working_dtype
+from ddjax.mixing import Compressor
+from ddjax.stacked import replicate_tree
+from ddjax.types import Algorithm
 
 
-def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_epochs: int = 1) -> Algorithm:
+def fedgh(
+    population: Population,
+    *,
+    server_learning_rate: float = 0.01,
+    server_epochs: int = 1,
+    compressor: Compressor | None = None,
+) -> Algorithm:
     """FedGH (Yi et al., ACM Multimedia 2023, algorithm 1).
 
     The head is the last layer of a model, and the features are the inputs of that layer. A device replaces its head
@@ -27,6 +44,7 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
       population: the devices; their architectures may differ. The server uses their `batch_size`.
       server_learning_rate: step size of the server.
       server_epochs: number of epochs for which the server trains on the class means that it receives in a round.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: as in `fedproto`.
@@ -39,27 +57,24 @@ def fedgh(population: Population, *, server_learning_rate: float = 0.01, server_
     check_number("server_epochs", server_epochs, 1)
     class_means.check_class_means(population, "fedgh")
 
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, Head]:
-        heads = Heads(population, problem, "fedgh")
-        head = jax.tree.map(lambda leaf: leaf[0], heads.read(devices))
-        return heads.write(devices, head), head
+    def start(net: ProtocolOperations) -> State:
+        heads = Heads(population, net.problem, "fedgh")
+        head = jax.tree.map(lambda leaf: leaf[0], heads.read(net.devices))
+        return State(jnp.int32(0), heads.write(net.devices, head), head)
 
-    def step(turn: Turn, devices: Devices, head: Head) -> tuple[Devices, Head, Phase, Traffic]:
-        heads = Heads(population, turn.problem, "fedgh")
-        devices, phase = turn.train(heads.population, devices)
-        sent = class_means.compute_prototypes(population, devices, turn.problem, turn.answers, heads.width)
+    def step(state: State, net: ProtocolOperations) -> dict[str, Head]:
+        heads = Heads(population, net.problem, "fedgh")
+        train_participants(net, heads.population)
+        own = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
+        sent = upload_class_means(net, "prototype", own)
         schedule = population.batch_size, server_epochs, server_learning_rate
-        head = class_means.fit_to_class_means(_head_loss, head, turn.keys.reference, sent, *schedule)
-        counts = Traffic(up={"prototype": sent.present.sum(1, turn.answers.dtype)}, down={"last layer": turn.answers})
-        return heads.write(devices, head), head, phase, counts
+        head = class_means.fit_to_class_means(_head_loss, state.server, net._keys.reference, sent, *schedule)
+        # A device that misses this round gets the head with the next round in which it takes part.
+        received, _ = net._transmit("down", replicate_tree(head, 1), net.participants, None, "last layer")
+        net.devices = heads.write(net.devices, jax.tree.map(lambda leaf: leaf[0], received))
+        return {"server": head}
 
-    def message_bytes(problem: Problem) -> Traffic:
-        heads = Heads(population, problem, "fedgh")
-        values_per_output = heads.width + 1 if heads.has_bias else heads.width
-        layer = values_per_output * population.outputs_count(problem) * working_dtype().itemsize
-        return Traffic(up={"prototype": class_means.class_mean_bytes(heads.width)}, down={"last layer": layer})
-
-    return build_heterogeneous(population, init, step, message_bytes)
+    return build_protocol(Setup(population, compressor), step, start, SHARED)
 
 
 def _head_loss(head: Head, means: jax.Array, labels: jax.Array) -> jax.Array:
@@ -73,7 +88,7 @@ ALGORITHMS.add(
         "fedgh",
         fedgh,
         traits={"personal", "head"},
-        settings={name: name for name in ("server_learning_rate", "server_epochs")},
+        settings={name: name for name in ("server_learning_rate", "server_epochs", "compressor")},
         contents={
             "prototype": "the mean features of one class (one message per class)",
             "last layer": "parameters of the last layer",
@@ -81,6 +96,6 @@ ALGORITHMS.add(
         defaults={"server_learning_rate": 0.01},
         title="FedGH",
         recommended={"local_epochs": 1},
-        warnings=(warn_of_common_test_set,),
+        warnings=(warn_of_common_test_set, warn_of_fewer_than_four_bits),
     )
 )

@@ -2,20 +2,25 @@
 
 import dataclasses
 import inspect
-from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_public_statistics, warn_of_short_local_training
+from ddjax.algorithms.weaknesses import (
+    warn_of_fewer_than_four_bits,
+    warn_of_public_statistics,
+    warn_of_short_local_training,
+)
 from ddjax.deprecated.calls import FEDMD_MIXER, renamed_parameters, warns_of_former_fedmd
 from ddjax.errors import InputError, check_number
-from ddjax.learning import Population, RoundKeys, round_keys
+from ddjax.learning import Population
 from ddjax.learning.accountant import check_no_dp_sgd
-from ddjax.learning.reference_phase import Compare, check_reference_training, distill_on_reference, draw_reference
-from ddjax.mixing.server import server_mean
-from ddjax.types import Algorithm, Device, DevicesState, Info, Problem, Traffic, working_dtype
+from ddjax.learning.reference_phase import check_reference_training
+from ddjax.mixing import Compressor
+from ddjax.types import Algorithm, Device, DevicesState, Problem
 
 
 @renamed_parameters(learners="population", mixer=FEDMD_MIXER)
@@ -27,6 +32,7 @@ def fedmd(
     distillation_epochs: int = 1,
     pretraining_steps: int = 0,
     warmup_steps: int = 0,
+    compressor: Compressor | None = None,
 ) -> Algorithm:
     """FedMD (Li and Wang 2019, algorithm 1), with optional pretraining.
 
@@ -53,6 +59,7 @@ def fedmd(
       pretraining_steps: number of supervised training steps on the reference set, with the labels
         `Problem.reference_labels`.
       warmup_steps: number of steps on a device's own data after the pretraining steps.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: a number of steps is negative.
@@ -65,9 +72,6 @@ def fedmd(
     check_number("pretraining_steps", pretraining_steps)
     check_number("warmup_steps", warmup_steps)
     single_step = dataclasses.replace(population, local_steps=1, local_epochs=0)
-
-    def init(key: jax.Array, problem: Problem) -> DevicesState:
-        return DevicesState(jnp.zeros((), jnp.int32), population.init(key))
 
     def train_steps(
         key: jax.Array, devices: tuple[Device, ...], problem: Problem, count: int
@@ -108,35 +112,18 @@ def fedmd(
             private_counts=jnp.full(population.size, size),
         )
 
-    def round(key: jax.Array, state: DevicesState, problem: Problem) -> tuple[DevicesState, Info]:
-        keys = round_keys(key)
-        devices = state.devices
-        loss = jnp.zeros(population.size)
-        extra_steps = jnp.int32(0)
+    def step(state: DevicesState, net: ProtocolOperations) -> None:
         if pretraining_steps or warmup_steps:
-            devices, loss, extra_steps = jax.lax.cond(
-                state.round == 0,
-                pretrain,
-                lambda key, devices, problem: (devices, loss, extra_steps),
-                jax.random.fold_in(keys.train, population.size),
-                devices,
-                problem,
-            )
-        reference = draw_reference(keys.reference, problem, reference_batch_size)
-        lesson = reference, population.outputs(devices, reference), mean_absolute_error, distillation_epochs
-        devices, distance = distill_from_server(population, keys, state.round, devices, problem, *lesson)
-        devices, phase = population.train(keys.train, state.round, devices, problem)
-        messages = jnp.ones(population.size, jnp.int32)
-        sent = Traffic(up={"logits": messages}, down={"mean": messages})
-        steps = phase.steps + extra_steps
-        return DevicesState(state.round + 1, devices), Info(phase.loss + loss, distance * steps, steps, sent)
-
-    def message_bytes(problem: Problem) -> Traffic:
-        size = reference_batch_size * population.outputs_count(problem) * working_dtype().itemsize
-        return Traffic(up={"logits": size}, down={"mean": size})
+            key = jax.random.fold_in(net._keys.train, population.size)
+            skipped = net.devices, jnp.zeros(population.size), jnp.int32(0)
+            arguments = key, net.devices, net.problem
+            net.devices, loss, steps = jax.lax.cond(state.round == 0, pretrain, lambda *_: skipped, *arguments)
+            net._count_steps(steps, loss)
+        mean = net.upload(net.predict(logits=True), name="logits")
+        net.distill(net.broadcast(mean, name="mean"), mean_absolute_error, distillation_epochs)
+        net.train()
 
     def check(problem: Problem) -> None:
-        population.check(problem)
         if pretraining_steps or warmup_steps:
             check_no_dp_sgd(population, "fedmd", "pretraining_steps and warmup_steps are not counted; leave them out")
         check_reference_training(problem, "fedmd", reference_batch_size, classes=False)
@@ -146,26 +133,7 @@ def fedmd(
                 "out --pretraining_steps or --reference_dataset"
             )
 
-    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check)
-
-
-def distill_from_server(
-    population: Population,
-    keys: RoundKeys,
-    round: jax.Array,
-    devices: tuple[Device, ...],
-    problem: Problem,
-    reference: jax.Array,
-    uploads: jax.Array,
-    compare: Compare,
-    epochs: int,
-    answer: Callable[[jax.Array], jax.Array] = lambda mean: mean,
-) -> tuple[tuple[Device, ...], jax.Array]:
-    """Apply `distill_on_reference` to the server's `answer` to the mean of the `uploads` `[N, b, K]` that reach it."""
-    reached = problem.network.at_round(keys.graph, round).reached
-    mean = server_mean(population.heard(keys.mix, round, uploads, reached), reached)
-    lesson = reference, jnp.broadcast_to(answer(mean), uploads.shape), compare, epochs
-    return distill_on_reference(population, keys.mix, round, devices, problem, *lesson, reached)
+    return build_protocol(Setup(population, compressor, reference_batch_size), step, check=check)
 
 
 def mean_absolute_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
@@ -182,6 +150,7 @@ ALGORITHMS.add(
             "distillation_epochs": "distillation_epochs",
             "pretraining_steps": "pretraining_steps",
             "warmup_steps": "warmup_steps",
+            "compressor": "compressor",
         },
         uses=(*WITH_SERVER, "position_mask"),
         sends="logits",
@@ -191,6 +160,6 @@ ALGORITHMS.add(
         },
         title="FedMD",
         recommended={"local_epochs": 4, "optimizer": "adam", "learning_rate": 0.001, "reference_batch_size": 5000},
-        warnings=(warn_of_short_local_training, warn_of_public_statistics),
+        warnings=(warn_of_short_local_training, warn_of_public_statistics, warn_of_fewer_than_four_bits),
     )
 )

@@ -7,21 +7,32 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.fedavg import replicate_tree
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
+from ddjax.algorithms.heterogeneous import (
+    HETEROGENEOUS,
+    SHARED,
+    State,
+    download_class_means,
+    train_participants,
+    upload_class_means,
+)
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS
-from ddjax.algorithms.weaknesses import warn_of_common_test_set
+from ddjax.algorithms.weaknesses import warn_of_common_test_set, warn_of_fewer_than_four_bits
 from ddjax.errors import check_number
-from ddjax.learning import LossTerm, Phase, Population, class_means
+from ddjax.learning import LossTerm, Population, class_means
 from ddjax.learning.class_means import ClassMeans
 from ddjax.learning.features import pool_features
 from ddjax.learning.heads import Head, Heads
-from ddjax.types import Activations, Algorithm, Problem, PyTree, Traffic
+from ddjax.mixing import Compressor
+from ddjax.types import Activations, Algorithm, PyTree
 
 _NEVER = -1e9  # the output for a class without a prototype
 
 
-def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algorithm:
+def fedproto(
+    population: Population, *, extra_loss_weight: float = 1.0, compressor: Compressor | None = None
+) -> Algorithm:
     """FedProto (Tan et al., AAAI 2022, algorithm 1).
 
     The loss of an example has the additional term `λ · mean((f − P_y)²)`, where `f` are its features and `P_y` is the
@@ -39,6 +50,7 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
     Args:
       population: the devices; their architectures may differ.
       extra_loss_weight: `λ ≥ 0`, the weight of the loss term that pulls features toward the prototype of their class.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: the task is regression, or a learner uses DP-SGD. The simulation raises this error later if the last
@@ -49,10 +61,10 @@ def fedproto(population: Population, *, extra_loss_weight: float = 1.0) -> Algor
       {'prototype': 260}
     """
 
-    def combine(turn: Turn, sent: ClassMeans, former: ClassMeans, server: tuple) -> tuple[ClassMeans, tuple]:
+    def combine(key: jax.Array, sent: ClassMeans, former: ClassMeans, server: tuple) -> tuple[ClassMeans, tuple]:
         return class_means.average_class_means(sent, former), server
 
-    return _build_prototypes(population, "fedproto", extra_loss_weight, combine)
+    return _build_prototypes(Setup(population, compressor), "fedproto", extra_loss_weight, combine)
 
 
 def fedtgp(
@@ -62,6 +74,7 @@ def fedtgp(
     server_learning_rate: float = 0.01,
     server_epochs: int = 1,
     max_margin: float = 100.0,
+    compressor: Compressor | None = None,
 ) -> Algorithm:
     """FedTGP (Zhang, Liu, Hua, Cao, AAAI 2024, algorithm 1): `fedproto` with trainable global prototypes.
 
@@ -81,6 +94,7 @@ def fedtgp(
       server_learning_rate: step size of the server.
       server_epochs: number of epochs for which the server trains on the prototypes that it receives in a round.
       max_margin: upper bound on the margin.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: as in `fedproto`.
@@ -102,7 +116,7 @@ def fedtgp(
         with jax.default_matmul_precision("highest"):
             return jax.nn.relu(embeddings @ first[:-1] + first[-1]) @ second[:-1] + second[-1]
 
-    def combine(turn: Turn, sent: ClassMeans, former: ClassMeans, params: PyTree) -> tuple[ClassMeans, PyTree]:
+    def combine(key: jax.Array, sent: ClassMeans, former: ClassMeans, params: PyTree) -> tuple[ClassMeans, PyTree]:
         centers, present = class_means.to_class_means(sent.means.sum(0), sent.present.sum(0))
         pairs = present & present[:, None] & ~jnp.eye(len(present), dtype=bool)
         gaps = _distances(centers, centers).min(1, where=pairs, initial=jnp.inf)
@@ -113,10 +127,10 @@ def fedtgp(
             return optax.softmax_cross_entropy_with_integer_labels(-distances, labels)
 
         schedule = population.batch_size, server_epochs, server_learning_rate
-        params = class_means.fit_to_class_means(loss, params, turn.keys.reference, sent, *schedule)
+        params = class_means.fit_to_class_means(loss, params, key, sent, *schedule)
         return ClassMeans(generate(params), jnp.ones_like(present)), params
 
-    return _build_prototypes(population, "fedtgp", extra_loss_weight, combine, init)
+    return _build_prototypes(Setup(population, compressor), "fedtgp", extra_loss_weight, combine, init)
 
 
 def _distances(a: jax.Array, b: jax.Array) -> jax.Array:
@@ -124,13 +138,14 @@ def _distances(a: jax.Array, b: jax.Array) -> jax.Array:
 
 
 def _build_prototypes(
-    population: Population, name: str, weight: float, combine: Callable, init_server: Callable | None = None
+    setup: Setup, name: str, weight: float, combine: Callable, init_server: Callable | None = None
 ) -> Algorithm:
     """Make an algorithm in which devices share class prototypes: `fedproto` or `fedtgp`.
 
     If `init_server` is given, devices compute their prototypes after training, as in `fedtgp`. Otherwise, they collect
     them during training.
     """
+    population = setup.population
     check_number("extra_loss_weight", weight)
     class_means.check_class_means(population, name)
 
@@ -139,54 +154,55 @@ def _build_prototypes(
         errors = jnp.square(pool_features(seen.features, targets.shape[1]) - targets).mean(1)
         return weight * prototypes.present[seen.labels] * errors
 
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
-        heads = Heads(population, problem, name)
-        classes = population.outputs_count(problem)
+    def start(net: ProtocolOperations) -> State:
+        heads = Heads(population, net.problem, name)
+        classes = population.outputs_count(net.problem)
         prototypes = ClassMeans(jnp.zeros((classes, heads.width)), jnp.zeros(classes, bool))
-        return devices, (prototypes, heads.read(devices), init_server(key, classes, heads.width) if init_server else ())
+        params = init_server(net._keys.mix, classes, heads.width) if init_server else ()
+        return State(jnp.int32(0), net.devices, (prototypes, heads.read(net.devices), params))
 
-    def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        received, trained_heads, params = server
-        heads = Heads(population, turn.problem, name)
+    def step(state: State, net: ProtocolOperations) -> dict[str, PyTree]:
+        former, trained_heads, params = state.server
+        heads = Heads(population, net.problem, name)
 
         def collect(seen: Activations, weights: jax.Array) -> PyTree:
             features = pool_features(seen.features, heads.width)
-            return class_means.sum_by_class(features, seen.labels, weights, len(received.present))
+            return class_means.sum_by_class(features, seen.labels, weights, len(former.present))
 
         term = LossTerm(pull, None if init_server else collect)
-        arrays = replicate_tree(received, population.size)
-        devices, phase = turn.train(heads.population, heads.write(devices, trained_heads), term=term, arrays=arrays)
+        received = download_class_means(net, "prototype", former)
+        net.devices = heads.write(net.devices, trained_heads)
+        collected = train_participants(net, heads.population, term=term, arrays=received)
         if init_server:
-            sent = class_means.compute_prototypes(population, devices, turn.problem, turn.answers, heads.width)
+            own = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
         else:
-            sent = class_means.to_class_means(*phase.collected)
-        prototypes, params = combine(turn, sent, received, params)
+            own = class_means.to_class_means(*collected)
+        prototypes, params = combine(net._keys.reference, upload_class_means(net, "prototype", own), former, params)
+        # Devices predict with the prototypes as the next round delivers them.
+        present = prototypes.present
+        (means,), _, _ = net._encode(prototypes.means[None], by_row=True)
         # The nearest prototype has the largest `2 P·f − ‖P‖²`, so the last layer of a model can find it.
-        means, present = prototypes
         nearest = Head(2 * means.T, jnp.where(present, -jnp.square(means).sum(1), _NEVER))
         if not heads.has_bias:
             nearest = Head(means.T * present / optax.safe_norm(means, 1e-12, axis=1), None)
-        counts = class_means.count_class_means("prototype", turn.answers, sent, received)
-        return heads.write(devices, nearest), (prototypes, heads.read(devices), params), phase, counts
+        trained_heads = heads.read(net.devices)
+        net.devices = heads.write(net.devices, nearest)
+        return {"server": (prototypes, trained_heads, params)}
 
-    def message_bytes(problem: Problem) -> Traffic:
-        size = class_means.class_mean_bytes(Heads(population, problem, name).width)
-        return Traffic(up={"prototype": size}, down={"prototype": size})
-
-    return build_heterogeneous(population, init, step, message_bytes)
+    return build_protocol(setup, step, start, SHARED)
 
 
 _CONTENTS = {"prototype": "the mean features of one class (one message per class)"}
-_SETTINGS = {name: name for name in ("extra_loss_weight", "server_learning_rate", "server_epochs")}
+_SETTINGS = {name: name for name in ("extra_loss_weight", "server_learning_rate", "server_epochs", "compressor")}
 _ENTRY = partial(HETEROGENEOUS, contents=_CONTENTS, traits={"personal", "head"})
 ALGORITHMS.add(
     _ENTRY(
         "fedproto",
         fedproto,
-        settings={"extra_loss_weight": "extra_loss_weight"},
+        settings={name: name for name in ("extra_loss_weight", "compressor")},
         title="FedProto",
         recommended={"local_epochs": 1},
-        warnings=(warn_of_common_test_set,),
+        warnings=(warn_of_common_test_set, warn_of_fewer_than_four_bits),
     )
 )
 ALGORITHMS.add(
@@ -198,6 +214,6 @@ ALGORITHMS.add(
         title="FedTGP",
         # The paper's λ = 0.1 weights the Euclidean distance. The authors' code weights the mean squared error by 10.
         recommended={"local_epochs": 1, "extra_loss_weight": 10.0, "server_epochs": 100},
-        warnings=(warn_of_common_test_set,),
+        warnings=(warn_of_common_test_set, warn_of_fewer_than_four_bits),
     )
 )

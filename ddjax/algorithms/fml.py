@@ -4,15 +4,17 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from ddjax.algorithms.fedavg import aggregate_at_server, replicate_tree
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
+from ddjax.algorithms.fedavg import replicate_tree
+from ddjax.algorithms.heterogeneous import HETEROGENEOUS, SHARED, Devices, State, average_changes, train_participants
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER
-from ddjax.algorithms.server_link import init_residuals, server_link
+from ddjax.algorithms.server_link import init_residuals
 from ddjax.errors import InputError, check_number
-from ddjax.learning import LossTerm, Phase, Population
+from ddjax.learning import LossTerm, Population
 from ddjax.learning.tasks import require_classification
 from ddjax.mixing import Compressor
-from ddjax.types import Activations, Algorithm, Problem, PyTree, Traffic
+from ddjax.types import Activations, Algorithm, PyTree
 
 
 def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compressor | None = None) -> Algorithm:
@@ -58,24 +60,19 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
             for group, stacked in zip(population.groups, devices, strict=True)
         )
 
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
-        params = proxy.init(key).params
-        return install(devices, params), (params, init_residuals(compressor, params, size))
+    def start(net: ProtocolOperations) -> State:
+        params = proxy.init(net._keys.mix).params
+        return State(jnp.int32(0), install(net.devices, params), (params, init_residuals(compressor, params, size)))
 
-    def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        params, residuals = server
-        link = server_link(compressor, turn.problem, size)
-        devices, phase = turn.train(population, devices, term=LossTerm(imitate))
-        sent = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(stacked.params.proxy for stacked in devices))
-        average, residuals = aggregate_at_server(population, link, *turn, params, sent, residuals, equal_weights=True)
-        params, residuals = link.down(turn.keys.mix, params, average, residuals)
-        counts = {"parameters": turn.answers}
-        return install(devices, params), (params, residuals), phase, Traffic(up=counts, down=counts)
+    def step(state: State, net: ProtocolOperations) -> dict[str, PyTree]:
+        params, residuals = state.server
+        train_participants(net, population, term=LossTerm(imitate))
+        sent = jax.tree.map(lambda *parts: jnp.concatenate(parts), *(stacked.params.proxy for stacked in net.devices))
+        params, residuals = average_changes(net, "parameters", params, sent, residuals, equal_weights=True)
+        net.devices = install(net.devices, params)
+        return {"server": (params, residuals)}
 
-    def message_bytes(problem: Problem) -> Traffic:
-        return server_link(compressor, problem, size).message_bytes("parameters", population.shapes[0].params.proxy)
-
-    return build_heterogeneous(population, init, step, message_bytes)
+    return build_protocol(Setup(population, compressor), step, start, SHARED)
 
 
 ALGORITHMS.add(

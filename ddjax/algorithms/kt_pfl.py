@@ -5,17 +5,18 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_public_statistics
+from ddjax.algorithms.weaknesses import warn_of_fewer_than_two_bits, warn_of_public_statistics
 from ddjax.errors import check_number
-from ddjax.learning import Population, round_keys
+from ddjax.learning import Population
 from ddjax.learning.reference_phase import (
     check_reference_training,
-    distill_on_reference,
-    draw_reference,
     soft_cross_entropy,
 )
-from ddjax.types import Algorithm, Device, Info, Problem, Traffic, working_dtype
+from ddjax.mixing import Compressor
+from ddjax.types import Algorithm, Device, Problem
 
 
 class State(NamedTuple):
@@ -39,6 +40,7 @@ def kt_pfl(
     distillation_epochs: int = 1,
     knowledge_step_size: float = 0.1,
     knowledge_penalty: float = 0.5,
+    compressor: Compressor | None = None,
 ) -> Algorithm:
     """KT-pFL, parameterized knowledge transfer (Zhang et al., NeurIPS 2021, algorithm 1).
 
@@ -59,6 +61,7 @@ def kt_pfl(
       knowledge_step_size: step size of the server's gradient step; with 0, `z_n` is the unweighted mean of all soft
         decisions.
       knowledge_penalty: `ρ ≥ 0`; a larger value keeps the coefficients nearer to `1 / N`.
+      compressor: compression of the messages in both directions, without error feedback.
 
     Raises:
       InputError: the step size or the penalty is negative.
@@ -71,9 +74,9 @@ def kt_pfl(
     check_number("knowledge_step_size", knowledge_step_size)
     check_number("knowledge_penalty", knowledge_penalty)
 
-    def init(key: jax.Array, problem: Problem) -> State:
+    def start(net: ProtocolOperations) -> State:
         coefficients = jnp.full((population.size, population.size), 1 / population.size)
-        return State(jnp.zeros((), jnp.int32), population.init(key), coefficients)
+        return State(jnp.zeros((), jnp.int32), net.devices, coefficients)
 
     def normalize(coefficients: jax.Array) -> jax.Array:
         sums = coefficients.sum(1, keepdims=True)
@@ -86,52 +89,30 @@ def kt_pfl(
         distances = jnp.sum((s - mix(coefficients, s)) ** 2, axis=-1).mean(1)
         return distances.sum() + knowledge_penalty * jnp.sum((coefficients - 1 / population.size) ** 2)
 
-    def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
-        keys = round_keys(key)
-        reference = draw_reference(keys.reference, problem, reference_batch_size)
-        devices, phase = population.train(keys.train, state.round, state.devices, problem)
-        s = jax.nn.softmax(population.outputs(devices, reference))
-        reached = problem.network.at_round(keys.graph, state.round).reached
-        s = population.heard(keys.mix, state.round, s, reached)
+    def step(state: State, net: ProtocolOperations) -> dict[str, jax.Array]:
+        net.train()
+        (s,), _ = net.gather(jax.nn.softmax(net.predict(logits=True)), name="soft decisions")
+        reached = net._reached
 
         def among_reached(coefficients: jax.Array) -> jax.Array:
             return coefficients if reached is None else normalize(jnp.where(reached, coefficients, 0))
 
-        step = knowledge_step_size * jax.grad(knowledge_loss)(among_reached(state.coefficients), s)
-        coefficients = jnp.maximum(state.coefficients - step, 0)
+        change = knowledge_step_size * jax.grad(knowledge_loss)(among_reached(state.coefficients), s)
+        coefficients = jnp.maximum(state.coefficients - change, 0)
         if reached is not None:
             coefficients = jnp.where(reached[:, None] & reached, coefficients, state.coefficients)
         coefficients = normalize(coefficients)
-        devices, distance = distill_on_reference(
-            population,
-            keys.mix,
-            state.round,
-            devices,
-            problem,
-            reference,
-            mix(among_reached(coefficients), s),
-            soft_cross_entropy,
-            distillation_epochs,
-            reached,
-        )
-        messages = jnp.ones(population.size, jnp.int32)
-        sent = Traffic(up={"soft decisions": messages}, down={"mixture": messages})
-        info = Info(phase.loss, distance * phase.steps, phase.steps, sent)
-        return State(state.round + 1, devices, coefficients), info
-
-    def message_bytes(problem: Problem) -> Traffic:
-        size = reference_batch_size * population.outputs_count(problem) * working_dtype().itemsize
-        return Traffic(up={"soft decisions": size}, down={"mixture": size})
+        targets = net.answer(mix(among_reached(coefficients), s), name="mixture")
+        net.distill(targets, soft_cross_entropy, distillation_epochs)
+        return {"coefficients": coefficients}
 
     def check(problem: Problem) -> None:
-        population.check(problem)
         check_reference_training(problem, "kt_pfl", reference_batch_size)
 
-    extras = {"shared": ("coefficients",)}
-    return Algorithm(init, round, lambda state, x: population.predict(state.devices, x), message_bytes, check, extras)
+    return build_protocol(Setup(population, compressor, reference_batch_size), step, start, ["coefficients"], check)
 
 
-_OWN = ("reference_batch_size", "distillation_epochs", "knowledge_step_size", "knowledge_penalty")
+_OWN = ("reference_batch_size", "distillation_epochs", "knowledge_step_size", "knowledge_penalty", "compressor")
 ALGORITHMS.add(
     AlgorithmEntry(
         "kt_pfl",
@@ -145,6 +126,6 @@ ALGORITHMS.add(
         },
         title="KT-pFL",
         recommended={"local_epochs": 20},
-        warnings=(warn_of_public_statistics,),
+        warnings=(warn_of_public_statistics, warn_of_fewer_than_two_bits),
     )
 )

@@ -1,15 +1,17 @@
 """LG-FedAvg: devices of any architectures average their last layers."""
 
 import jax
+import jax.numpy as jnp
 
-from ddjax.algorithms.fedavg import aggregate_at_server
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
+from ddjax.algorithms.heterogeneous import HETEROGENEOUS, SHARED, State, average_changes, train_participants
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER
-from ddjax.algorithms.server_link import init_residuals, server_link
-from ddjax.learning import Phase, Population
+from ddjax.algorithms.server_link import init_residuals
+from ddjax.learning import Population
 from ddjax.learning.heads import Heads
 from ddjax.mixing import Compressor
-from ddjax.types import Algorithm, Problem, PyTree, Traffic
+from ddjax.types import Algorithm, PyTree
 
 
 def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -> Algorithm:
@@ -35,29 +37,22 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
       >>> ddjax.lg_fedavg(population).message_bytes(problem).up
       {'last layer': 2600}
     """
-    size = population.size
 
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
-        heads = Heads(population, problem, "lg_fedavg")
-        head = jax.tree.map(lambda leaf: leaf[0], heads.read(devices))
-        return heads.write(devices, head), (head, init_residuals(compressor, head, size))
+    def start(net: ProtocolOperations) -> State:
+        heads = Heads(population, net.problem, "lg_fedavg")
+        head = jax.tree.map(lambda leaf: leaf[0], heads.read(net.devices))
+        residuals = init_residuals(compressor, head, population.size)
+        return State(jnp.int32(0), heads.write(net.devices, head), (head, residuals))
 
-    def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        head, residuals = server
-        heads = Heads(population, turn.problem, "lg_fedavg")
-        devices, phase = turn.train(heads.population, devices)
-        link = server_link(compressor, turn.problem, size)
-        sent = heads.read(devices)
-        average, residuals = aggregate_at_server(population, link, *turn, head, sent, residuals)
-        head, residuals = link.down(turn.keys.mix, head, average, residuals)
-        counts = {"last layer": turn.answers}
-        return heads.write(devices, head), (head, residuals), phase, Traffic(up=counts, down=counts)
+    def step(state: State, net: ProtocolOperations) -> dict[str, PyTree]:
+        head, residuals = state.server
+        heads = Heads(population, net.problem, "lg_fedavg")
+        train_participants(net, heads.population)
+        head, residuals = average_changes(net, "last layer", head, heads.read(net.devices), residuals)
+        net.devices = heads.write(net.devices, head)
+        return {"server": (head, residuals)}
 
-    def message_bytes(problem: Problem) -> Traffic:
-        heads = jax.eval_shape(Heads(population, problem, "lg_fedavg").read, population.shapes)
-        return server_link(compressor, problem, size).message_bytes("last layer", heads)
-
-    return build_heterogeneous(population, init, step, message_bytes)
+    return build_protocol(Setup(population, compressor), step, start, SHARED)
 
 
 ALGORITHMS.add(

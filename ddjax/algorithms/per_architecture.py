@@ -1,23 +1,25 @@
 """Federated averaging within each architecture, which is also the first stage of a round of FedDF."""
 
 from collections.abc import Callable
+from functools import partial
 
 import jax
-import numpy as np
+import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.fedavg import average_clients, replicate_tree
-from ddjax.algorithms.heterogeneous import HETEROGENEOUS, Devices, Turn, build_heterogeneous
+from ddjax.algorithms.heterogeneous import HETEROGENEOUS, SHARED, Devices, State, train_participants
 from ddjax.algorithms.parameter_exchange import concatenate_params, group_by_architecture
+from ddjax.algorithms.protocols.algorithm import build_protocol
+from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.errors import InputError
-from ddjax.learning import Phase, Population
-from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
+from ddjax.learning import Population
 from ddjax.mixing.compression import Compressor, require_contraction
 from ddjax.networks import Faulty
-from ddjax.types import Algorithm, Problem, PyTree, Traffic
+from ddjax.types import Algorithm, Problem, PyTree
 
-Fuse = Callable[[Turn, Devices, list[PyTree]], list[PyTree]]
+Fuse = Callable[[ProtocolOperations, Devices, list[PyTree]], list[PyTree]]
 
 
 def fedavg_per_architecture(population: Population, *, compressor: Compressor | None = None) -> Algorithm:
@@ -41,73 +43,76 @@ def fedavg_per_architecture(population: Population, *, compressor: Compressor | 
 def average_per_architecture(
     population: Population, compressor: Compressor | None = None, fuse: Fuse | None = None
 ) -> Algorithm:
-    """Make `fedavg_per_architecture`; `fuse(turn, received devices, averaged models)` may change the averages."""
+    """Make `fedavg_per_architecture`; `fuse(net, received devices, averaged models)` may change the averages."""
     architectures = group_by_architecture(population)
     if len(architectures) == 1:
         kinds = ["parameters"]
     else:
         kinds = [f"parameters of model {n + 1}" for n in range(len(architectures))]
+    places = {number: place for place, (numbers, _) in enumerate(architectures) for number in numbers}
 
     def install(devices: Devices, models: list[PyTree]) -> Devices:
-        params = {
-            number: model for (numbers, _), model in zip(architectures, models, strict=True) for number in numbers
-        }
         return tuple(
-            stacked._replace(params=replicate_tree(params[number], population.groups[number].size))
+            stacked._replace(params=replicate_tree(models[places[number]], population.groups[number].size))
             for number, stacked in enumerate(devices)
         )
 
-    def transmit(
-        turn: Turn, values: list[PyTree], previous: list[PyTree], residuals: list[PyTree]
-    ) -> tuple[list, list]:
-        """Return what receivers decode of the stacked `values`, given the `previous` ones, and the new residuals."""
-        assert compressor
-        changes = zip(optax.tree.sub(values, previous), residuals, strict=True)
-        pairs = [
-            compress_with_error_feedback(compressor, turn.keys.mix, *change, shares_key=True) for change in changes
-        ]
-        return optax.tree.add(previous, [sent for sent, _ in pairs]), [residual for _, residual in pairs]
+    def upload(net: ProtocolOperations, params: list[PyTree]) -> list[PyTree]:
+        gather = partial(net.gather, mask=net.participants)
+        values = [gather(x, group=number, name=kinds[places[number]])[0] for number, x in enumerate(params)]
+        return jax.tree.map(lambda leaf: leaf[0], values)
 
-    def init(key: jax.Array, devices: Devices, problem: Problem) -> tuple[Devices, PyTree]:
+    def broadcast(net: ProtocolOperations, models: list[PyTree]) -> list[PyTree]:
+        received = {
+            place: net.answer(models[place], mask=net.participants, group=number, name=kinds[place])
+            for number, place in places.items()
+        }
+        return jax.tree.map(lambda leaf: leaf[:1], [*received.values()])
+
+    def send_changes(send: Callable, values: list, previous: list, residuals: list) -> tuple[list, list]:
+        """Return what receivers decode of the stacked `values`, given the `previous` ones, and the new residuals."""
+        changes = optax.tree.add(optax.tree.sub(values, previous), residuals)
+        received = send(changes)
+        return optax.tree.add(previous, received), optax.tree.sub(changes, received)
+
+    def start(net: ProtocolOperations) -> State:
+        devices = net.devices
         models = [jax.tree.map(lambda leaf: leaf[0], devices[numbers[0]].params) for numbers, _ in architectures]
         residuals = optax.tree.zeros_like(([stacked.params for stacked in devices], replicate_tree(models, 1)))
-        return install(devices, models), (models, *residuals) if compressor else models
+        return State(jnp.int32(0), install(devices, models), (models, *residuals) if compressor else models)
 
-    def step(turn: Turn, devices: Devices, server: PyTree) -> tuple[Devices, PyTree, Phase, Traffic]:
-        former, up, down = server if compressor else (server, [], [])
-        trained, phase = turn.train(population, devices)
+    def step(state: State, net: ProtocolOperations) -> dict[str, PyTree]:
+        former, up, down = state.server if compressor else (state.server, [], [])
+        train_participants(net, population)
+        params = [stacked.params for stacked in net.devices]
         if compressor:
-            received, up = transmit(turn, [new.params for new in trained], [old.params for old in devices], up)
-            trained = tuple(stacked._replace(params=params) for stacked, params in zip(trained, received, strict=True))
+            params, up = send_changes(partial(upload, net), params, [old.params for old in state.devices], up)
+        else:
+            params = upload(net, params)
+        trained = tuple(
+            stacked._replace(params=received) for stacked, received in zip(net.devices, params, strict=True)
+        )
         models = [
-            average_clients(concatenate_params(trained, numbers), model, ids, turn.problem, turn.reached)
+            average_clients(concatenate_params(trained, numbers), model, ids, net.problem, net._reached)
             for (numbers, ids), model in zip(architectures, former, strict=True)
         ]
-        models = fuse(turn, trained, models) if fuse else models
+        models = fuse(net, trained, models) if fuse and not net._is_dry_run else models
         if compressor:
-            received, down = transmit(turn, replicate_tree(models, 1), former, down)
+            received, down = send_changes(partial(broadcast, net), replicate_tree(models, 1), former, down)
             models = jax.tree.map(lambda leaf: leaf[0], received)
-        counts = {
-            kind: turn.answers * np.isin(np.arange(population.size), ids)
-            for kind, (_, ids) in zip(kinds, architectures, strict=True)
-        }
-        server = (models, up, down) if compressor else models
-        return install(trained, models), server, phase, Traffic(up=counts, down=counts)
-
-    def message_bytes(problem: Problem) -> Traffic:
-        shapes = (population.shapes[numbers[0]].params for numbers, _ in architectures)
-        checked = require_contraction(compressor)
-        sizes = {kind: compressed_bytes(checked, params) for kind, params in zip(kinds, shapes, strict=True)}
-        return Traffic(up=sizes, down=sizes)
+        else:  # even a device that misses this message predicts with the server's model
+            broadcast(net, replicate_tree(models, 1))
+        net.devices = install(trained, models)
+        return {"server": (models, up, down) if compressor else models}
 
     def check(problem: Problem) -> None:
-        population.check(problem)
         if compressor and isinstance(problem.network, Faulty):
             raise InputError(
                 "every device needs each compressed change of its model; leave out the faults, or the compressor"
             )
 
-    return build_heterogeneous(population, init, step, message_bytes)._replace(check=check)
+    setup = Setup(population, require_contraction(compressor), shares_key=True)
+    return build_protocol(setup, step, start, SHARED, check)
 
 
 ALGORITHMS.add(

@@ -67,6 +67,7 @@ TRAITS = {
     "exact_mean": "All devices need the same mean, so the default mixer `average` stands for `tree`, or for `server` "
     "if devices can miss a round.",
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
+    "protocol": "The algorithm counts its messages where it sends them; see `ddjax.protocol`.",
     "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",
     "corrects_drift": "A gradient tracker accumulates what the mixer returns, so CHOCO needs a smaller step.",
     "global_momentum": "Momentum repeats the moves of the mixer, so CHOCO needs a much smaller step.",

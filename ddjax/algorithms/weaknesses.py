@@ -1,5 +1,6 @@
 """Warnings that several algorithms share, for `AlgorithmEntry.warnings`; each takes the `Experiment` of a run."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -8,7 +9,13 @@ import jax
 from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.learning.projection import is_linear_in_parameters
 from ddjax.mixing.average import weighted_average
-from ddjax.mixing.compression import COMPRESSORS, Compressor, get_variance, is_entrywise, round_to_bits
+from ddjax.mixing.compression import (
+    COMPRESSORS,
+    Compressor,
+    get_variance,
+    is_entrywise,
+    round_to_bits,
+)
 from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 from ddjax.types import Mixer
@@ -119,7 +126,7 @@ def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
     shape = settings.reference_batch_size or len(run.problem.reference), run.population.outputs_count(run.problem)
     if is_entrywise(compressor):  # so that the usual compressors need no compilation
         is_weak = compressor.message_bytes(shape) < round_to_bits(bits).message_bytes(shape)
-    elif entry.mixes == "soft_decisions" and not get_variance(compressor):
+    elif "soft_decisions" in (entry.mixes, entry.sends) and not get_variance(compressor):
         is_weak = run.population.groups[0].learner.task.has_logits and erases_soft_decisions(compressor, shape)
     else:
         is_weak = is_coarser(compressor, bits, shape)
@@ -129,6 +136,10 @@ def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
     return (
         f"{settings.algorithm} can lose many points of accuracy with {cause}; use --compressor=bits:{bits}{alternative}"
     )
+
+
+warn_of_fewer_than_four_bits = functools.partial(warn_of_few_bits, bits=4)
+warn_of_fewer_than_two_bits = functools.partial(warn_of_few_bits, bits=2)
 
 
 def warn_of_fixed_compression(run: Any) -> str:

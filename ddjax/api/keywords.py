@@ -116,6 +116,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     temperature: Numbers
     parameters_every: Integers
     proxy: Any
+    server_model: Any
     ablate: str | Sequence[str] | None
     views: Texts
     fit_iterations: Integers

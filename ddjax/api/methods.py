@@ -1,4 +1,4 @@
-"""The decorators `ddjax.method` and `ddjax.consensus_rule`."""
+"""The decorators `ddjax.method`, `ddjax.consensus_rule` and `ddjax.protocol`."""
 
 import dataclasses
 import inspect
@@ -10,6 +10,7 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
 from ddjax.algorithms.consensus.rule import STEP_SIZE, make_rule
 from ddjax.algorithms.methods.entries import make_method_entry
+from ddjax.algorithms.protocols.entries import Protocol, make_protocol_entry
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import Field, Role, builtin_fields
 from ddjax.experiments.options.parameters import ADDED_SETTINGS
@@ -73,8 +74,67 @@ def method(
             method, state=state, fixed_graph=fixed_graph, stochastic=stochastic, title=title, dimension=dimension
         )
     entry = make_method_entry(function, state, fixed_graph, stochastic, dimension=dimension, title=title)
+    return _register_algorithm(entry, function)
+
+
+def protocol(
+    function: Callable | None = None,
+    *,
+    state: Callable | None = None,
+    graph: bool = False,
+    reference: str = "devices",
+    reference_labels: bool = False,
+    server_model: str = "",
+    predicts: str = "devices",
+    sends_probabilities: bool = False,
+    title: str = "",
+) -> Any:
+    """Turn a function `(state, net, …) → dict`, which computes one round of any algorithm, into an algorithm.
+
+    `net` has the `ProtocolOperations`: `train`, `predict` and `distill` for the models, and `upload`, `broadcast`,
+    `average`, `gather`, `answer` and `mix` for messages, which they compress and count. `state` has `round`, the
+    `devices` at the start of the round, and your variables. The function returns the variables that change, even for a
+    device that misses the round. Each further parameter becomes a keyword and a flag, as in `ddjax.method`. A protocol
+    refuses differential privacy and simulated time.
+
+    Args:
+      function: the protocol, if the decorator has no arguments.
+      state: `(net) → dict`, which returns the initial variables: any pytrees, such as further models with their
+        optimizers. It may name parameters of the protocol after `net`.
+      graph: whether devices have neighbours, to which `net.mix` and `net.gather` send.
+      reference: who holds the reference set: the `devices`, only the `server`, or `none`.
+      reference_labels: whether the protocol sees the labels of the reference set, which its reports then say.
+      server_model: default of the setting `server_model`, if the server has a model.
+      predicts: whether the models of the `devices` or the model of the `server` are evaluated and saved.
+      sends_probabilities: whether devices send only soft decisions, so that attackers forge probabilities.
+      title: name in tables and figures; by default, the name of the function.
+
+    Returns:
+      An `AlgorithmEntry` for the setting `algorithm`. It is also registered under the name of the function.
+
+    Raises:
+      InputError: the function has another signature, or an argument has an unknown value.
+
+    Examples:
+      >>> @ddjax.protocol
+      ... def mean_teacher(state, net, epochs=1):
+      ...     net.train()
+      ...     net.distill(net.average(net.predict()), epochs=epochs)
+      >>> [*mean_teacher.parameters]
+      ['epochs']
+    """
+    options = state, graph, reference, reference_labels, server_model, predicts, sends_probabilities
+
+    def register(function: Callable) -> AlgorithmEntry:
+        return _register_algorithm(make_protocol_entry(Protocol(function, *options), title), function)
+
+    return register(function) if function else register
+
+
+def _register_algorithm(entry: AlgorithmEntry, function: Callable) -> AlgorithmEntry:
+    """Register a method or a protocol with the parameters of its function; it may replace an earlier one."""
     entry = _declare_parameters(entry, function)
-    with record_registrations([former for former in ALGORITHMS.entries() if "method" in former.traits]):
+    with record_registrations([former for former in ALGORITHMS.entries() if former.traits & {"method", "protocol"}]):
         ALGORITHMS.add(entry)
     note_definition(entry, function)
     return entry
@@ -161,7 +221,7 @@ def _read_defaults(entry: ConfiguredEntry, function: Callable) -> dict[str, Any]
 def _declare_parameters(entry: AlgorithmEntry, function: Callable) -> AlgorithmEntry:
     """Return the entry of a method with the parameters and the defaults from the signature of its function."""
     parameters = {}
-    shared = {}
+    shared = dict(entry.defaults)
     for name, default in _read_defaults(entry, function).items():
         if name not in _SHARED:
             parameters[name] = default

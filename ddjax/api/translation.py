@@ -14,7 +14,12 @@ from ddjax.errors import InputError
 from ddjax.experiments.options.fields import USUAL_ELSEWHERE, Field, builtin_fields, stored_name
 from ddjax.experiments.options.grids import Grid, blaming
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
-from ddjax.experiments.options.parameters import list_parameter_fields, offer_parameters, setting_fields
+from ddjax.experiments.options.parameters import (
+    describe_undeclared_argument,
+    list_parameter_fields,
+    offer_parameters,
+    setting_fields,
+)
 from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.settings import Settings
 from ddjax.registry import as_spec, bound_objects
@@ -91,7 +96,7 @@ def read_keywords(
         keywords = {name: x for name, x in keywords.items() if name not in shared or x != getattr(Settings, name)}
     keywords |= {key if key in accepted else key.removesuffix("_"): x for key, x in keywords.pop("added", ())}
     for name in keywords.keys() - {"flagfile"}:
-        _check_name(name, accepted)
+        _check_name(name, accepted, keywords.get("algorithm"))
     typed = {name: field for name, field in _list_all_fields().items() if name in accepted}
     values, inherited = convert_keywords(keywords, typed, listed)
     grids = () if "grid" in listed or not sweeping else tuple(_check_grid(g, typed) for g in values.pop("grid", ()))
@@ -129,7 +134,7 @@ def _cast(field: Field, value: Any) -> Any:
     return field.cast(value)
 
 
-def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
+def _check_name(keyword: str, accepted: Mapping[str, Field], algorithm: Any) -> None:
     """Raise `InputError` if `keyword` does not name one of the `accepted` settings."""
     if (name := stored_name(keyword)) in accepted:
         return
@@ -143,4 +148,4 @@ def _check_name(keyword: str, accepted: Mapping[str, Field]) -> None:
     of_users = {name: setting for entry in ALGORITHMS.additions() for name, setting in entry.settings.items()}
     similar = difflib.get_close_matches((USUAL_ELSEWHERE | of_users).get(keyword, keyword), flags, n=1)
     hint = f"did you mean {similar[0]!r}?" if similar else "help(ddjax.train) lists the keywords"
-    raise InputError(f"unknown keyword {keyword!r}; {hint}")
+    raise InputError(f"unknown keyword {keyword!r}; {describe_undeclared_argument(keyword, algorithm) or hint}")

@@ -20,6 +20,7 @@ from ddjax.experiments.options.fields import ESTABLISHED_NAMES, USUAL_ELSEWHERE,
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
 from ddjax.experiments.options.formulas import mentions_devices
 from ddjax.experiments.options.grids import collect_grids, list_assignments
+from ddjax.experiments.options.parameters import describe_undeclared_argument
 from ddjax.experiments.options.parameters import setting_fields as fields_of
 from ddjax.experiments.options.request import GivenSettings, read_with_presets
 from ddjax.experiments.options.settings import Settings
@@ -34,6 +35,8 @@ _SWEEP_HINTS = (("Unknown command line flag 'resume'.*", "a sweep needs no --res
 def _reword_flag_error(message: str, fields: Mapping[str, Field]) -> str:
     """Make absl's error message plainer if a value has the wrong type, or a flag belongs to another command or tool."""
     unknown = re.match(r"Unknown command line flag '(\w+)'", message)
+    if unknown and (remedy := describe_undeclared_argument(unknown[1])):
+        return f"{unknown[0]}; {remedy}"
     if unknown and (usual := USUAL_ELSEWHERE.get(unknown[1])) in fields:
         return f"{unknown[0]}. Did you mean --{usual}?"
     for pattern, replacement in (

@@ -24,7 +24,7 @@ from ddjax.experiments.construction.factory import black_pixel
 from ddjax.experiments.construction.inputs import device_groups, group_labels, weight_files
 from ddjax.experiments.construction.meshes import count_training_devices
 from ddjax.experiments.descriptions import customization, execution_strategies, privacy
-from ddjax.experiments.descriptions.messages import count_decisions, fault_lines, message_lines
+from ddjax.experiments.descriptions.messages import count_decisions, fault_lines, message_lines, reads_reference
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, format_score
 from ddjax.experiments.formatting.units import (
     common_unit,
@@ -73,6 +73,9 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield (f"  note       {FEDMD}")
     proxy = experiment.resolved.settings.proxy
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
+    if server_model := experiment.resolved.settings.server_model:
+        role = "which makes all predictions" if "_server_model" in experiment.algorithm.extras else "which is not saved"
+        yield f"  server     {server_model}, {role}"
     if settings.adapters:
         yield (f"  adapters   {settings.adapters}: all devices share the pretrained parameters, which no device trains")
     for line in customization.describe_frozen_parameters(experiment):
@@ -310,6 +313,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         withheld
         and settings.evaluate_on != "training"
         and not (settings.audit or learns_from_reference(experiment.resolved.entry))
+        and not reads_reference(experiment.simulation)
     ):
         remedy = "set --reference_dataset=none"
         if settings.reference_size:

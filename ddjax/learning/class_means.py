@@ -15,7 +15,7 @@ from ddjax.learning.population import Population
 from ddjax.learning.reference_phase import map_devices
 from ddjax.learning.tasks import require_classification
 from ddjax.stacked import weighted_sum
-from ddjax.types import Device, Learner, Problem, PyTree, Traffic, working_dtype
+from ddjax.types import Device, Learner, Problem, PyTree
 
 _BLOCK = 64  # examples in one forward pass over a device's data
 
@@ -110,18 +110,3 @@ def fit_to_class_means(
 
     with jax.default_matmul_precision("highest"):
         return take_steps(step, params, epochs * -(-count // batch), epochs * -(-len(rows) // batch))[0]
-
-
-def count_class_means(kind: str, active: jax.Array, sent: ClassMeans, received: ClassMeans) -> Traffic:
-    """Count the messages that each device sends to and receives from the server; each class mean is one message.
-
-    Only the devices marked in `active` `[N]` receive messages. `kind` is the key of the counts in the `Traffic`.
-    """
-    return Traffic(
-        up={kind: sent.present.sum(1, jnp.int32)}, down={kind: active * received.present.sum(dtype=jnp.int32)}
-    )
-
-
-def class_mean_bytes(width: int) -> int:
-    """Return the size in bytes of a message with one class mean: `width` numbers, plus 4 bytes for the class label."""
-    return width * working_dtype().itemsize + 4

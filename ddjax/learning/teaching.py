@@ -11,10 +11,12 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import unstable
+from ddjax.learning.losses import squared_error
 from ddjax.learning.objective import DeviceObjective
 from ddjax.learning.population import Population
 from ddjax.learning.proxy import get_proxies, proxy_population
-from ddjax.learning.reference_phase import map_devices
+from ddjax.learning.reference_phase import Compare, map_devices, soft_cross_entropy
+from ddjax.learning.tasks import average_positions
 from ddjax.stacked import without_statistics
 from ddjax.types import Device, Learner
 
@@ -82,6 +84,21 @@ def _find_reusing_objective(population: Population, learner: Learner) -> Any:
 def finish_targets(population: Population, targets: jax.Array) -> jax.Array:
     """Turn a rule's estimates `[N, b, K]` into the targets of the loss, in training as in a convergence study."""
     return jnp.clip(targets, *population.groups[0].learner.task.bounds)
+
+
+def prepare_distillation(
+    population: Population, targets: jax.Array, loss: Compare | None, weights: jax.Array | None
+) -> tuple[jax.Array, Compare]:
+    """Return the targets and the loss of `distill_on_reference`, with which examples have the `weights` `[N, b]`."""
+    task = population.groups[0].learner.task
+    if not loss:
+        targets = finish_targets(population, targets)
+    compare = partial(average_positions, task, loss or (soft_cross_entropy if task.has_logits else squared_error))
+    if weights is None:
+        return targets, compare
+    scales = weights * weights.shape[1] / jnp.maximum(weights.sum(1, keepdims=True), 1)
+    rows = jnp.concatenate([targets, scales[..., None]], -1)  # so that a minibatch draws its weights, too
+    return rows, lambda outputs, rows: rows[:, -1] * compare(outputs, rows[:, :-1])
 
 
 def weigh_targets(

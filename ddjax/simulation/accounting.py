@@ -7,6 +7,7 @@ from functools import reduce
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from ddjax.errors import InputError
@@ -50,18 +51,39 @@ def check_message_kinds(messages: Traffic, message_bytes: Traffic) -> None:
             )
 
 
-def as_counts(messages: Traffic) -> Traffic:
-    """Copy message counts to the host as int64; raise `InputError` if a count is not an integer."""
+def add_counts(totals: Traffic, carried: Traffic, messages: Traffic) -> tuple[Traffic, Traffic]:
+    """Add a round's `messages` to counts of two words, because 32 bits can overflow between two evaluations."""
 
-    def to_integers(counts: Any) -> np.ndarray:
+    def add_carries(carry: jax.Array, total: jax.Array, count: jax.Array) -> jax.Array:
+        high, low = jnp.divmod(jnp.asarray(count, total.dtype), find_count_limit(total))
+        return carry + (high + (total + low >= find_count_limit(total))).astype(carry.dtype)
+
+    def add_rest(total: jax.Array, count: jax.Array) -> jax.Array:
+        return (total + jnp.asarray(count, total.dtype) % find_count_limit(total)) % find_count_limit(total)
+
+    return jax.tree.map(add_rest, totals, messages), jax.tree.map(add_carries, carried, totals, messages)
+
+
+def find_count_limit(counts: Any) -> int:
+    """Return the unit of the second word of counts; the sum of two smaller counts is exact in their dtype."""
+    return 2**23 if counts.dtype.kind == "f" else 2**30
+
+
+def as_counts(messages: Traffic, carried: Traffic | None = None) -> Traffic:
+    """Copy message counts to the host as int64; raise `InputError` unless they are whole and not negative."""
+
+    def to_integers(counts: Any, carry: Any) -> np.ndarray:
         counts = np.asarray(counts)
         if counts.dtype.kind == "f" and (fractions := counts[counts % 1 != 0]).size:
             raise InputError(
                 f"messages must be counted in whole numbers, but a mixer or algorithm says {fractions[0]:g}"
             )
-        return counts.astype(np.int64)
+        counts = counts.astype(np.int64) + find_count_limit(counts) * np.asarray(carry, np.int64)
+        if (counts < 0).any():
+            raise InputError("a count of messages is negative; a round can count at most 2³¹ − 1 on each link")
+        return counts
 
-    return jax.tree.map(to_integers, messages)
+    return jax.tree.map(to_integers, messages, carried or jax.tree.map(lambda counts: 0, messages))
 
 
 def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> Bytes:

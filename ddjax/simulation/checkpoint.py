@@ -32,6 +32,7 @@ from ddjax.version import __version__
 
 _FORMAT = 2  # incremented with each change of the saved arrays
 _BLOCK = 2**28  # bytes
+_CORRECTIONS_OF_SUMS = ".totals.loss_errors", ".totals.time_errors", ".totals.carried"
 _ORBAX = threading.RLock()
 
 
@@ -348,8 +349,8 @@ def rebuild_checkpoint(
     new = {}
     for name, leaf in arrays.items():
         if (saved_shape := progress["shapes"].get(name)) is None:
-            # Earlier releases stored no residuals of error feedback, no `rows_unseen`, and no rounding errors of sums.
-            if ".rows" in name or name.startswith((".totals.loss_errors", ".totals.time_errors")) or optional(name):
+            # Earlier releases stored no residuals of error feedback, no `rows_unseen`, and no corrections of sums.
+            if ".rows" in name or name.startswith(_CORRECTIONS_OF_SUMS) or optional(name):
                 new[name] = (
                     leaf if isinstance(leaf, np.ndarray) else jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
                 )

@@ -7,10 +7,11 @@ import jax.numpy as jnp
 
 from ddjax.backend.strategies import tracing_for
 from ddjax.learning import infer_task
+from ddjax.simulation.accounting import find_count_limit
 from ddjax.simulation.divergence import init_divergence_monitor
 from ddjax.simulation.metrics import Measures, evaluate_algorithm
 from ddjax.simulation.simulation import Totals, make_step
-from ddjax.types import Algorithm, Info, Problem, Traffic
+from ddjax.types import Algorithm, Problem, Traffic
 
 
 @tracing_for("differentiation")
@@ -33,10 +34,10 @@ def compute_run_metrics(
     def evaluate(state: Any, totals: Totals) -> dict[str, jax.Array]:
         measures = evaluate_algorithm(algorithm, state, problem, None)
         row = {"round": state.round, "diverged": totals.failed.any() | ~measures.finite.all()}
-        return row | _summarize_scores(metric, measures) | _summarize_rounds(totals.info, sizes)
+        return row | _summarize_scores(metric, measures) | _summarize_rounds(totals, sizes)
 
     def train_and_evaluate(carry: tuple[Any, Totals], numbers: jax.Array) -> tuple[Any, dict[str, jax.Array]]:
-        carry, _ = jax.lax.scan(step, (carry[0], carry[1]._replace(info=zeros.info)), numbers)
+        carry, _ = jax.lax.scan(step, (carry[0], carry[1]._replace(info=zeros.info, carried=zeros.carried)), numbers)
         return carry, evaluate(*carry)
 
     state = algorithm.init(jax.random.fold_in(key, 0), problem)
@@ -66,11 +67,13 @@ def _summarize_scores(metric: str, measures: Measures) -> dict[str, jax.Array]:
     return row | {f"ensemble_{metric}": measures.ensemble_score, "disagreement": measures.disagreement}
 
 
-def _summarize_rounds(info: Info, sizes: Traffic) -> dict[str, jax.Array]:
+def _summarize_rounds(totals: Totals, sizes: Traffic) -> dict[str, jax.Array]:
+    info = totals.info
+    messages = jax.tree.map(lambda low, high: low + float(find_count_limit(low)) * high, info.messages, totals.carried)
     steps = info.steps.astype(float).sum()
     sent = [
         counts[kind].astype(float).sum() * float(size[kind])
-        for counts, size in zip(info.messages, sizes, strict=True)
+        for counts, size in zip(messages, sizes, strict=True)
         for kind in counts
     ]
     losses = {"loss": info.loss, "distillation_loss": info.distillation_loss}

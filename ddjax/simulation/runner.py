@@ -204,7 +204,7 @@ def close_interval(
 ) -> tuple[Snapshot, Evaluation]:
     """Evaluate a run after `round` rounds, and return a snapshot whose totals start again, with that evaluation."""
     state, messages, totals, seconds = snapshot
-    messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages))
+    messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages, totals.carried))
     evaluation = _evaluate_state(simulation, state, messages, totals, round, last, seconds)
     return Snapshot(state, messages, simulation.renew(totals), seconds), evaluation
 

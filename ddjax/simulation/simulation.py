@@ -24,7 +24,7 @@ from ddjax.backend.waits import waiting_for
 from ddjax.deprecated.calls import keep_later_attributes, renamed_parameters, with_legacy_fields
 from ddjax.errors import DivergedError
 from ddjax.networks import Faulty
-from ddjax.simulation.accounting import check_message_kinds
+from ddjax.simulation.accounting import add_counts, check_message_kinds
 from ddjax.simulation.divergence import FACTOR, DivergenceMonitor, init_divergence_monitor
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.metrics import Measures, class_weights, evaluate_algorithm
@@ -57,6 +57,7 @@ class Totals(NamedTuple):
         `Timing`.
       loss_errors: name of a loss in `info` → `[N]` what rounding has cut off from its sum.
       time_errors: `[N, P]` what rounding has cut off from `times`; `None` if the simulation has no `Timing`.
+      carried: the second word of the message counts in `info`; `accounting.as_counts` joins the two.
     """
 
     info: Info
@@ -66,12 +67,16 @@ class Totals(NamedTuple):
     trained: Any = None
     loss_errors: Any = None
     time_errors: Any = None
+    carried: Any = None
 
     def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> "Totals":
         """Return the totals after adding one more round, whose metrics are `info`."""
         watch = self.watch.follow(info)
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
         totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
+        if self.carried is not None:
+            messages, carried = add_counts(self.info.messages, self.carried, info.messages)
+            totals = totals._replace(info=totals.info._replace(messages=messages), carried=carried)
         if self.loss_errors is not None:
             totals = self._add_losses_accurately(totals, info)
         if timing is None:
@@ -140,7 +145,9 @@ def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) ->
 def _infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
     """Return the shapes of the `Totals` of a run, given the shapes of a round's `info`."""
     failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
-    totals = Totals(info, DivergenceMonitor(info.loss, info.loss), failed)
+    wide = jax.tree.map(lambda x: x.update(dtype=x.dtype if x.dtype.itemsize >= 4 else jnp.int32), info.messages)
+    carried = jax.tree.map(lambda x: x.update(dtype=jnp.int32), wide)
+    totals = Totals(info._replace(messages=wide), DivergenceMonitor(info.loss, info.loss), failed, carried=carried)
     if info.loss.dtype == info.distillation_loss.dtype == jnp.float32:
         totals = totals._replace(loss_errors={"loss": info.loss, "distillation_loss": info.distillation_loss})
     if timing:

@@ -36,7 +36,7 @@ class CostMeter:
         `exchanges` is the number of rounds in which any message was sent.
         """
         simulation, population = self._experiment.simulation, self._experiment.population
-        counts = accounting.as_counts(totals.info.messages)
+        counts = accounting.as_counts(totals.info.messages, totals.carried)
         sizes = np.asarray(simulation.problem.private_counts, int)
         self._messages = counts if self._messages is None else jax.tree.map(np.add, self._messages, counts)
         self._steps += totals.info.steps

@@ -12,6 +12,7 @@ from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
+from ddjax.experiments.migration.presets import withhold_compressor
 from ddjax.experiments.options.device_counts import describe_formula, find_common_size, list_formulas
 from ddjax.experiments.options.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.functions import find_metrics
@@ -308,7 +309,7 @@ def _expand_grids(
         with blaming(grid.name):
             for point in itertools.product(*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]):
                 texts = {name: text for part in point for name, text in part.items()}
-                values = _parse_point(texts, fields, claimed - grid.lists.keys())
+                values = withhold_compressor(_parse_point(texts, fields, claimed - grid.lists.keys()))
                 written = Settings(**common, **values)
                 with share_results(tasks):
                     settings = complete_settings(written, values, values, checks_formulas=False)

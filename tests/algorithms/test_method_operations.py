@@ -7,11 +7,13 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax import linen
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.methods.algorithm import Method, run_dry
+from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.learning import round_keys
 from ddjax.mixing.compression import declare_unbiased, top_k
@@ -398,3 +400,17 @@ def test_omega_is_refused_for_two_named_compressors():
 
     with pytest.raises(ddjax.InputError, match="single compressor, but this method uses sign and unbiased"):
         run_dry(Method(function, "", False, "doubly", ""), (N, P), Sampling(1, 0, True), None, {})
+
+
+@pytest.mark.parametrize("devices", [4, 64])  # the layer has 64 rows
+def test_a_layer_of_the_server_is_compressed_as_one_message(devices):
+    def answered(s, net, step_size):
+        layers = net.compress(net.to_layers(net.upload(net.grad(s.x))), "top_k:5")
+        return {"x": s.x - step_size * net.from_layers(net.broadcast(layers))}
+
+    model = linen.Dense(10, use_bias=False, kernel_init=linen.initializers.zeros)
+    x = np.random.default_rng(0).normal(size=(400, 64)).astype(np.float32)
+    settings = {"dataset": (x, np.arange(400) % 10), "partition": "iid", "host_devices": 1, "verbose": False}
+    run = ddjax.train(**settings, algorithm=make_method_entry(answered), models=model, devices=devices, rounds=1)
+    assert np.count_nonzero(run.variables(0)["params"]["kernel"]) == 5
+    assert run.summary["bytes_sent_server"] == devices * 5 * (4 + 2)

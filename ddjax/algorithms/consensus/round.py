@@ -19,11 +19,15 @@ from ddjax.errors import InputError
 from ddjax.learning import Population, draw_without_replacement
 from ddjax.learning.augmentation import augment_reference
 from ddjax.learning.draws import RoundKeys
-from ddjax.learning.losses import squared_error
-from ddjax.learning.reference_phase import distill_on_reference, soft_cross_entropy
+from ddjax.learning.reference_phase import distill_on_reference
 from ddjax.learning.supervised import with_separate_passes
-from ddjax.learning.tasks import average_positions
-from ddjax.learning.teaching import compute_logits_for_training, finish_targets, predict_for_training, weigh_targets
+from ddjax.learning.teaching import (
+    compute_logits_for_training,
+    finish_targets,
+    predict_for_training,
+    prepare_distillation,
+    weigh_targets,
+)
 from ddjax.mixing.byzantine import apply_attack
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import select_devices
@@ -126,23 +130,14 @@ class Round(ConsensusOperations):
 
     def _distill(self, lesson: _Lesson) -> None:
         population = self._population
-        learner = population.groups[0].learner
-        if learner.proxy:
+        if population.groups[0].learner.proxy:
             raise InputError("net.distill does not work with --proxy; pass the targets to net.train")
         check_no_training_rates(self._problem.network)
         is_central = "central" in self._channel.for_mixing.traits
         targets, weights = self._screen(lesson, self._network.reached if is_central else None)
-        if not lesson.loss:
-            targets = finish_targets(population, targets)
-        loss = lesson.loss or (soft_cross_entropy if learner.task.has_logits else squared_error)
         weights = jnp.ones(self._shape[:2]) if weights is None else weights
         weights *= self.known[..., 0]
-        scales = weights * self._shape[1] / jnp.maximum(weights.sum(1, keepdims=True), 1)
-
-        def compare(outputs: jax.Array, rows: jax.Array) -> jax.Array:
-            return rows[:, -1] * average_positions(learner.task, loss, outputs, rows[:, :-1])
-
-        rows = jnp.concatenate([targets, scales[..., None]], -1)  # so that a minibatch draws its weights, too
+        rows, compare = prepare_distillation(population, targets, lesson.loss, weights)
         key = jax.random.fold_in(self._make_key(0), len(self._lessons))
         arguments = key, self._state.round, self._state.devices, self._problem, self._reference, rows
         devices, mean_loss = distill_on_reference(population, *arguments, compare, lesson.epochs, weights.any(1))

@@ -222,7 +222,7 @@ def build_method(
         x = jnp.broadcast_to(variables.pop("x"), x.shape).astype(x.dtype)
         counts = _add_counts(state.counts, ledger)
         devices = devices._replace(params=insert_parameters(population, x, ledger.params))
-        info = Info(ledger.loss, jnp.zeros(size), ledger.gradients, _as_traffic(ledger.messages))
+        info = Info(ledger.loss, jnp.zeros(size), ledger.gradients, as_traffic(ledger.messages))
         return State(state.round + 1, (devices,), _cast(variables, state.variables), counts), info
 
     def check(problem: Problem) -> None:
@@ -247,7 +247,7 @@ def build_method(
         return population.predict(state.devices, x)
 
     def message_bytes(problem: Problem) -> Traffic:
-        return _as_traffic(inspect(problem).sizes)
+        return as_traffic(inspect(problem).sizes)
 
     return Algorithm(init, round, predict, message_bytes, check, {"_outline": inspect})
 
@@ -290,15 +290,16 @@ def run_dry(
     """Trace a method without a model; by default, all devices participate.
 
     The trace is repeated until its assumptions hold. A variable keeps its initial dtype, unless a round needs a wider
-    one, and `net.omega` may be read before the method names its compressor.
+    one, `net.omega` may be read before the method names its compressor, and an array is compressed before it is sent.
     """
     participants = slice(None) if num_participants in (None, shape[0]) else np.arange(num_participants or 0)
     nets: list[DryRun] = []
     dtypes: dict[str, Any] = {}
     named_compressors: frozenset[str] = frozenset()
+    by_device: dict[Any, bool] = {}
 
     def run() -> tuple[dict[str, jax.Array], ...]:
-        net = DryRun(shape, sampling, compressor, participants, named_compressors, layout)
+        net = DryRun(shape, sampling, compressor, participants, named_compressors, layout, by_device)
         nets.append(net)
         x = jnp.zeros(shape)
         first = method.start(x, net)
@@ -317,11 +318,13 @@ def run_dry(
         has_right_dtypes = all(value.dtype == dtypes[name] for name, value in first.items())
         has_right_omega = not net.has_read_omega or net.list_named_compressors() <= named_compressors
         named_compressors |= net.list_named_compressors()
-        if has_right_dtypes and has_right_omega:
+        has_right_senders = all(net.by_device[item.site] == item.is_by_device for item in net._compressed)
+        by_device = net.by_device
+        if has_right_dtypes and has_right_omega and has_right_senders:
             break
 
     inferred, is_certain = net.flow.find_broadcasts(open_program(program)) if program else ([], True)
-    plan = net._plan._replace(compressors=named_compressors)
+    plan = net._plan._replace(compressors=named_compressors, by_device=by_device)
     for broadcast in inferred:
         kind = "down", broadcast.content + _IMPLICIT
         net.sizes[kind] = broadcast.length
@@ -361,5 +364,6 @@ def _select_links(network: NetworkRound, by_sender: bool, mask: Any, senders: An
     return matrix.product, matrix.links() * (1 if senders is None else senders[sending])
 
 
-def _as_traffic(values: Mapping[tuple[str, str], Any]) -> Traffic:
+def as_traffic(values: Mapping[tuple[str, str], Any]) -> Traffic:
+    """Sort the counts or the sizes of messages by their direction."""
     return Traffic(*({kind: x for (way, kind), x in values.items() if way == name} for name in Traffic._fields))

@@ -1,7 +1,7 @@
 """A trace of a method without a model, which finds its kinds of messages, its settings and its mistakes."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import jax
@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.methods.implicit import Dataflow
 from ddjax.algorithms.methods.layout import Layout
-from ddjax.algorithms.methods.operations import Kind, Operations, Plan, map_arrays, open_ledger
+from ddjax.algorithms.methods.operations import Kind, Operations, Plan, Scope, map_arrays, open_ledger
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
 from ddjax.backend import unstable
 from ddjax.errors import InputError
@@ -25,6 +25,7 @@ class DryRun(Operations):
       used: which of the operations that have settings were called.
       flow: marks of what the server receives, and of what the devices need.
       has_read_omega: whether the method has read `omega`.
+      by_device: `Plan.by_device`, as the operations that have sent the compressed arrays show it.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class DryRun(Operations):
         participants: Any = slice(None),
         named_compressors: frozenset[str] = frozenset(),
         layout: Layout | None = None,
+        by_device: Mapping[tuple[Scope, int], bool] | None = None,
     ):
         key = jax.random.key(0)
         ones = jnp.ones(shape[0], jnp.int32)
@@ -46,13 +48,14 @@ class DryRun(Operations):
             compressor,
             l1_penalty=0.0,
             participants=participants,
-            plan=Plan({}, {}, named_compressors),
+            plan=Plan({}, {}, named_compressors, by_device or {}),
             layout=layout,
         )
         self.sizes: dict[Kind, int] = {}
         self.used: set[str] = set()
         self.flow = Dataflow(shape)
         self.has_read_omega = False
+        self.by_device: dict[tuple[Scope, int], bool] = {}
         self._sent: list[jax.Array] = []
         self._masks: dict[int, tuple[Any, Any]] = {}  # id of an argument → that argument, and its checked mask
         self._trace = unstable.get_opaque_trace_state()
@@ -74,7 +77,7 @@ class DryRun(Operations):
         self.used.add("prox")
         return super().prox(x, step_size)
 
-    def compress(self, x: jax.Array, compressor: str | None = None) -> jax.Array:
+    def compress(self, x: Any, compressor: str | None = None) -> Any:
         """Note whether the run's compressor is used."""
         if compressor is None:
             self.used.add("compress")
@@ -154,9 +157,11 @@ class DryRun(Operations):
         self._update()  # which refuses a message inside `jax.lax` or `jax.vmap`
         self._sent += jax.tree.leaves(x)
         self.sizes[kind] = length
+        direction, _ = kind
+        sites = (item.site for item in self._compressed if any(item.array is leaf for leaf in jax.tree.leaves(x)))
+        self.by_device |= dict.fromkeys(sites, direction != "down")
         x = map_arrays(jnp.asarray, x)
         result = map_arrays(lambda array: jnp.copy(deliver(array)), x)
-        direction, _ = kind
         if direction == "peer":
             self.used.add("mix")
             self.flow.mark("needed", x)

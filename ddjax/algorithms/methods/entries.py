@@ -168,7 +168,8 @@ def _warn_of_silence(run: Any) -> str:
     messages = run.simulation.message_bytes
     if not any(messages) and run.settings.devices > 1:
         return f"{name} sends no message; an exchange such as x.mean(0) counts only as net.average(x)"
-    if "topology" in run.resolved.used and not messages.peer:
+    has_given_graph = any(getattr(run.settings, key) != getattr(type(run.settings), key) for key in ON_GRAPH)
+    if "topology" in run.resolved.used and has_given_graph and not messages.peer:
         return f"{name} does not call net.mix, so the graph has no effect"
     return ""
 

@@ -18,7 +18,7 @@ from ddjax.learning.penalties import soft_threshold
 from ddjax.mixing.base import compress_messages, compressed_bytes, compute_variance
 from ddjax.mixing.compression import COMPRESSORS, Compressor
 from ddjax.mixing.per_layer import get_view
-from ddjax.stacked import expand_like
+from ddjax.stacked import expand_like, replicate_tree
 from ddjax.types import PyTree, working_dtype
 
 COMPRESSED = "compressed "  # prefix of the kind of a message that the run's compressor has compressed
@@ -41,7 +41,7 @@ class Ledger(NamedTuple):
       communications: number of communications.
       messages: for each `Kind`, the number of messages on each link.
       loss: `[N]` private losses, summed over the gradients.
-      params: stacked parameters, of which only the running statistics are used.
+      params: stacked parameters, of which a method uses only the running statistics; a protocol's server model.
     """
 
     key: jax.Array
@@ -61,23 +61,24 @@ class Plan(NamedTuple):
       implicit: for each scope, the messages from the server that the method needs, but does not send.
       results: for each branch and loop, by its scope and its number there, the shapes and dtypes of its results.
       compressors: the compressors that the method names; empty if it uses the setting `compressor`.
+      by_device: for a call of `compress`, whether the devices send its result, and not the server.
     """
 
     implicit: dict[Scope, list[Kind]]
     results: dict[tuple[Scope, int], PyTree]
     compressors: frozenset[str] = frozenset()
+    by_device: Mapping[tuple[Scope, int], bool] = {}
 
 
 class _Compressed(NamedTuple):
-    """A result of `Operations.compress`, its compressor, and the text by which the method has named that one.
-
-    `row_bytes` is the size of a row if the compressor works per layer, and otherwise `None`.
-    """
+    """A result of `Operations.compress`, with the bytes of one message and the text that has named its compressor."""
 
     array: jax.Array
     compressor: Compressor | None
     name: str | None
-    row_bytes: int | None
+    length: int
+    site: tuple[Scope, int]
+    is_by_device: bool
 
 
 def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
@@ -129,7 +130,7 @@ class Operations:
         self._participants = jnp.zeros(shape[0], bool).at[participants].set(True)
         self._compressed: list[_Compressed] = []
         self._scope: Scope = ()
-        self._sites = 0  # branches and loops so far in this scope
+        self._sites = 0  # branches, loops and compressions so far in this scope
 
     @property
     def participants(self) -> jax.Array:
@@ -221,7 +222,7 @@ class Operations:
         senders = self._read_mask(senders)
         multiply, links = self._select_links(mask, senders)
         self._count_communication(True if mask is None and senders is None else links.any())
-        return self._send("peer", (x, *arrays), links, lambda x: multiply(_fill(senders, _to_float(x), 0)))
+        return self._send("peer", (x, *arrays), links, lambda x: multiply(fill_outside(senders, _to_float(x), 0)))
 
     def upload(self, x: Message, *arrays: Message, mask: Any = None, fill: float | None = None) -> Any:
         """Send `x` `[N, …]` to the server, and return its mean over the senders; `arrays` are as in `mix`.
@@ -232,7 +233,7 @@ class Operations:
         mask = self._read_mask(mask)
 
         def receive(x: jax.Array) -> jax.Array:
-            x = _fill(mask, _to_float(x), 0 if fill is None else fill)
+            x = fill_outside(mask, _to_float(x), 0 if fill is None else fill)
             return x.mean(0) if mask is None or fill is not None else x.sum(0) / jnp.maximum(mask.sum(), 1)
 
         self._count_communication(True if mask is None else mask.any())
@@ -245,7 +246,7 @@ class Operations:
         """
         mask = self._read_mask(mask)
         size = self._shape[0]
-        return self._send("down", (x, *arrays), mask, lambda x: _fill(mask, jnp.broadcast_to(x, (size, *x.shape)), 0))
+        return self._send("down", (x, *arrays), mask, lambda x: fill_outside(mask, replicate_tree(x, size), 0))
 
     def average(self, x: Message, *arrays: Message, mask: Any = None) -> Any:
         """Upload `x` `[N, …]`, and broadcast its mean; devices outside the `mask` keep their rows.
@@ -254,33 +255,32 @@ class Operations:
         """
         means = self.upload(x, *arrays, mask=mask)
         copies = self.broadcast(*means, mask=mask) if arrays else (self.broadcast(means, mask=mask),)
-        keep_own = functools.partial(_fill, self._read_mask(mask))
+        keep_own = functools.partial(fill_outside, self._read_mask(mask))
         results = tuple(map_arrays(keep_own, *pair) for pair in zip(copies, (x, *arrays), strict=True))
         return results if arrays else results[0]
 
-    def compress(self, x: jax.Array, compressor: str | None = None) -> jax.Array:
-        """Compress each row of `x` `[N, P]` with its own randomness, or the server's `[P]`.
+    def compress(self, x: Any, compressor: str | None = None) -> Any:
+        """Compress each row of the devices' `x` `[N, …]` with its own randomness, or an array of the server as a whole.
 
         By default, the setting `compressor` applies. A text such as `top_k:0.1`, which may be a parameter of the
         method, selects another compressor, and an empty text selects none. Pass the result unchanged to `mix`,
         `upload`, `broadcast` or `average`, which count its compressed size. A compressor that works per layer, such as
-        `low_rank`, finds the model's layers in a vector of `P` numbers, and takes any other row for one layer.
+        `low_rank`, finds the model's layers in a vector of `P` numbers, and takes any other message for one layer. Each
+        array of a dictionary is compressed on its own.
         """
         if not isinstance(compressor, str | None):
             raise InputError('net.compress takes one array, and a compressor as a text such as "top_k:0.1"')
+        if isinstance(x, Mapping):
+            return {name: self.compress(array, compressor) for name, array in x.items()}
         chosen = self._choose_compressor(compressor)
-        rows = jnp.atleast_2d(x)
+        site = self._scope, self._add_site()
+        has_row_per_device = jnp.ndim(x) > 1 and len(x) == self._shape[0]  # a guess, which a dry run corrects
+        is_by_device = self._plan.by_device.get(site, has_row_per_device)
+        rows = x if is_by_device else x[None]
         key = self.key()
-        row_bytes = None
-        if not chosen:
-            decoded = rows
-        elif get_view(chosen):
-            decoded, row_bytes = self._compress_layers(chosen, key, _to_float(rows))
-        else:
-            chosen.message_bytes((rows[0].size,))  # which refuses an unsuitable size
-            decoded = compress_messages(chosen, key, _to_float(rows))
+        decoded, length = self._compress_rows(chosen, key, _to_float(rows)) if chosen else (rows, 0)
         result = decoded.reshape(x.shape).copy()  # a new object, by whose identity `_send` recognizes it
-        self._compressed.append(_Compressed(result, chosen, compressor, row_bytes))
+        self._compressed.append(_Compressed(result, chosen, compressor, length, site, is_by_device))
         return result
 
     def to_layers(self, x: jax.Array, matrices: bool = False) -> dict[str, jax.Array]:
@@ -359,13 +359,13 @@ class Operations:
             return self._compressor
         return COMPRESSORS.parse(name).build() if name else None
 
-    def _compress_layers(self, compressor: Compressor, key: jax.Array, rows: jax.Array) -> tuple[jax.Array, int]:
-        """Return the decoded `rows`, and the bytes of each, for a compressor that works per layer."""
-        is_vector = rows.shape[1:] == self._shape[1:]
-        layers = self.to_layers(rows) if is_vector else rows
-        row_bytes = compressed_bytes(compressor, layers)
+    def _compress_rows(self, compressor: Compressor, key: jax.Array, rows: jax.Array) -> tuple[jax.Array, int]:
+        """Return the decoded messages `rows`, and the bytes of each."""
+        has_layers = get_view(compressor) and rows.shape[1:] == self._shape[1:]
+        layers = self.to_layers(rows) if has_layers else rows.reshape(len(rows), *rows.shape[1:] or (1,))
+        length = compressed_bytes(compressor, layers)
         decoded = compress_messages(compressor, key, layers)
-        return self.from_layers(decoded) if is_vector else decoded, row_bytes
+        return self.from_layers(decoded) if has_layers else decoded, length
 
     def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
         site = self._add_site()
@@ -449,11 +449,11 @@ class Operations:
         if examples is None:
             positions = None
             used = self.num_examples if full or not self.batch_size else jnp.full(self._shape[0], self.batch_size)
-            used = _fill(mask, used, 0)
+            used = fill_outside(mask, used, 0)
             needed = None if mask is None else mask[:, None]
         else:
             positions = self._read_examples(examples, per_example)
-            valid = _fill(mask, is_example(positions, self.num_examples[:, None, None]), False)
+            valid = fill_outside(mask, is_example(positions, self.num_examples[:, None, None]), False)
             used = valid.sum((1, 2))
             needed = valid.any(2)
         query = Query(ledger.draws, full, positions, needed, ids)
@@ -508,14 +508,13 @@ class Operations:
     def _describe(self, x: Any, size: int) -> tuple[str, int]:
         """Return the description and the bytes of one message of `x`, which has `size` entries."""
         text, length = describe_message(size, jnp.asarray(x).dtype, self._shape[1])
-        for array, compressor, name, row_bytes in self._compressed:
+        for array, compressor, name, compressed_length, _, is_by_device in self._compressed:
             if array is x and compressor:
                 text = f"{text}, compressed by {name}" if name else COMPRESSED + text
-                if row_bytes is None:
-                    return text, compressor.message_bytes((size,))
-                if array.ndim > 2:  # layers of the same size may differ in their bytes
-                    text += f", of the shape {[*array.shape[1:]]}"
-                return text, row_bytes * size // jnp.atleast_2d(array)[0].size
+                shape = array.shape[1:] if is_by_device else array.shape
+                if get_view(compressor) and len(shape) > 1:  # layers of the same size may differ in their bytes
+                    text += f", of the shape {[*shape]}"
+                return text, compressed_length
         return text, length
 
     def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> Any:
@@ -528,11 +527,11 @@ def describe_message(size: int, dtype: Any, parameters: int) -> tuple[str, int]:
     text = "vector" if size == parameters else f"array of size {size}"
     if dtype != working_dtype():
         text += f" as {dtype}"
-    return text, math.ceil(size * _count_bits(dtype) / 8)
+    return text, math.ceil(size * count_bits(dtype) / 8)
 
 
-def _count_bits(dtype: Any) -> int:
-    # Types such as int4 take fewer bits in a message than in memory.
+def count_bits(dtype: Any) -> int:
+    """Return the bits of an entry of a message; types such as int4 take fewer there than in memory."""
     if jnp.issubdtype(dtype, jnp.floating):
         return jnp.finfo(dtype).bits
     if jnp.issubdtype(dtype, jnp.integer):
@@ -562,7 +561,7 @@ def _to_float(x: jax.Array) -> jax.Array:
     return x if jnp.iscomplexobj(x) else x.astype(working_dtype())
 
 
-def _fill(mask: Any, x: jax.Array, value: Any) -> jax.Array:
+def fill_outside(mask: Any, x: jax.Array, value: Any) -> jax.Array:
     """Replace the rows outside a mask, which may be `None`."""
     return x if mask is None else jnp.where(expand_like(mask, x), x, jnp.asarray(value, x.dtype))
 

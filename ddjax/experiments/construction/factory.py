@@ -259,8 +259,10 @@ def _build_model(
 def build_models(
     settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]
 ) -> dict[Architecture, Constructor]:
-    """Build the constructor of each architecture that the devices have, including that of their proxy."""
+    """Build the constructor of each architecture that the devices have, including those of a proxy and a server."""
     architectures = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
+    if settings.server_model:
+        architectures.append((settings.server_model, (0, 1)))
     return {key: _build_model(settings, problem, outputs, key, groups[0].customization) for key in architectures}
 
 
@@ -446,6 +448,9 @@ def build_algorithm(
     devices = build_population(resolved, problem, outputs, groups, values, senders, black, options)
     steps = devices.steps_per_round(problem.private_indices.shape[1])
     arguments = _factory_arguments(resolved, problem, values, steps, server_tree)
+    if "protocol" in entry.traits and settings.server_model:
+        central = [groups[0]._replace(model=settings.server_model, size=1, view=(0, 1))]
+        arguments["_server"] = build_population(resolved, problem, outputs, central, values, black=black)
     mixers = {}
     if _exchanges_parameters(resolved):
         specs = settings.parameter_mixing or settings.mixing, settings.parameter_compressor or settings.compressor

@@ -118,7 +118,7 @@ def training_examples(settings: Settings) -> int:
 def _model_names(settings: Settings) -> list[str]:
     """Return the names of the models that devices have."""
     names = [group.partition(":")[0] for group in settings.models.split("+")]
-    return [*dict.fromkeys([*names, *filter(None, [settings.proxy])])]
+    return [*dict.fromkeys([*names, *filter(None, [settings.proxy, settings.server_model])])]
 
 
 def _tokenizer_name(model: str) -> str:
@@ -150,7 +150,7 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
         return dataset
     readers = tokenizer_names(settings)
     if len(readers) > 1:
-        flags = ["reference_dataset", "proxy", "weights"]
+        flags = ["reference_dataset", "proxy", "server_model", "weights"]
         if dataset.next_token:
             flags.insert(0, "task")
         for flag in flags:

@@ -62,5 +62,6 @@ def find_new_places(stored: str, models: str) -> dict[str, str]:
 
 
 def list_models(flags: Mapping[str, Any]) -> list[str]:
-    """List the names of the models of a run, followed by that of its proxy model, which may be empty."""
-    return [*(group.partition(":")[0] for group in flags["models"].split("+")), flags["proxy"]]
+    """List the names of the models of a run, followed by those of its proxy and its server, which may be empty."""
+    names = (group.partition(":")[0] for group in flags["models"].split("+"))
+    return [*names, flags["proxy"], flags.get("server_model", "")]

@@ -11,6 +11,7 @@ from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.gathering import ANSWER, EXTRA, MASK, ROW, SentArray
 from ddjax.algorithms.consensus.round import FURTHER_ARRAY
 from ddjax.algorithms.methods.operations import COMPRESSED
+from ddjax.algorithms.protocols.operations import EXACT
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
 from ddjax.backend.unstable import open_program
 from ddjax.experiments.construction.experiment import Experiment
@@ -144,8 +145,8 @@ def _describe_content(experiment: Experiment, kind: str, batch: int, compressed:
         mixing = MIXERS.parse(settings.mixing).entry
     else:
         quantity = ""
-        text = contents.get(kind, kind)
-        compressed = compressed and "compressor" in entry.taken and kind not in UNCOMPRESSED_KINDS
+        text = contents.get(kind.removeprefix(EXACT), kind)
+        compressed &= "compressor" in entry.taken and kind not in UNCOMPRESSED_KINDS and not kind.startswith(EXACT)
         if "method" in entry.traits:
             text = kind.removeprefix(COMPRESSED)
             compressed = kind.startswith(COMPRESSED)
@@ -181,11 +182,11 @@ def reference_bytes(experiment: Experiment) -> int:
 
     Algorithms that do not use the reference set do not receive it.
     """
-    receives = "reference_at_server" not in experiment.resolved.entry.traits and _reads_reference(experiment.simulation)
+    receives = "reference_at_server" not in experiment.resolved.entry.traits and reads_reference(experiment.simulation)
     return experiment.facts["reference"]["bytes_to_distribute"] if receives else 0
 
 
-def _reads_reference(simulation: Simulation) -> bool:
+def reads_reference(simulation: Simulation) -> bool:
     """Return whether the computation of a training round reads the reference set."""
     state, problem = jax.tree.map(lambda leaf: False, (simulation.shapes.state, simulation.problem))
     reference = jax.tree.map(lambda leaf: True, problem.reference)

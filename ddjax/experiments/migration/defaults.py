@@ -11,8 +11,9 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
-_UNTIL_0_10 = Conventions(
-    ReadingRules(ignores_case_of_categories=False, adapts_reference=False, scales_by_own_inputs=False)
+_UNTIL_0_11 = Conventions(compresses_baselines=False)
+_UNTIL_0_10 = _UNTIL_0_11._replace(
+    reading=ReadingRules(ignores_case_of_categories=False, adapts_reference=False, scales_by_own_inputs=False)
 )
 _UNTIL_0_8 = _UNTIL_0_10._replace(uniform_start=True, adapts_choco_step=False, reads_graph_declarations=False)
 _BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
@@ -45,7 +46,8 @@ _BY_RELEASE = {  # the oldest first; the releases before it had the same convent
     ),
     "0.8": _UNTIL_0_8,
     "0.9": _UNTIL_0_10,
-    "0.11": Conventions(),
+    "0.11": _UNTIL_0_11,
+    "0.12": Conventions(),
 }
 
 

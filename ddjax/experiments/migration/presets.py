@@ -12,14 +12,26 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.options.distillation_weight import LIMIT_PRESET, OPTAX_PRESET
 from ddjax.experiments.options.distillation_weight import PRESET as WEIGHT_PRESET
 from ddjax.experiments.options.fields import stored_name
 from ddjax.experiments.options.grids import split_list
+from ddjax.experiments.options.presets import resolve_preset
 from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.options.settings import Settings
+
+_COMPRESSION_PRESET = "--compressor for FedMD, FedProto and their like"
+_UNCOMPRESSED_UNTIL_0_11 = "fedmd", "ds_fl", "kt_pfl", "cmfd", "fed_distill", "fedproto", "fedtgp", "fedgh"
+
+
+def withhold_compressor(values: dict[str, Any]) -> dict[str, Any]:
+    """Return the values of a sweep's run, without a compressor that its algorithm lacked when the sweep began."""
+    name = values.get("algorithm", "").partition(":")[0]
+    is_affected = values.get("compressor") and name in _UNCOMPRESSED_UNTIL_0_11 and ALGORITHMS.is_builtin(name)
+    return values | {"compressor": ""} if is_affected and not resolve_preset(_COMPRESSION_PRESET, True) else values
 
 
 def restore_presets(
@@ -85,7 +97,9 @@ def _restore_zipped_lists(request: GivenSettings, say: Callable[[str], None]) ->
 
 
 def _read_presets(plan: Mapping[str, Any]) -> dict[str, Any]:
-    unrecorded = {} if read_conventions(plan).limits_optax_sgd else {OPTAX_PRESET: 0.0}
+    conventions = read_conventions(plan)
+    unrecorded = {} if conventions.limits_optax_sgd else {OPTAX_PRESET: 0.0}
+    unrecorded |= {} if conventions.compresses_baselines else {_COMPRESSION_PRESET: False}
     return unrecorded | plan["presets"]
 
 
@@ -96,4 +110,5 @@ def _read_changes() -> dict[str, dict[str, Any]]:
 def _list_earlier_presets(plan: Mapping[str, Any]) -> list[dict[str, Any]]:
     """List the presets of the releases that may have written a `sweep.json`, the newest first."""
     releases = [*itertools.accumulate(_read_changes().values(), operator.or_)]
+    releases = [presets | {_COMPRESSION_PRESET: False} for presets in releases]
     return releases[:1] if "gradient_noise" in str(plan.get("cells")) else releases  # a setting that ff833ea3 added

@@ -22,6 +22,7 @@ class Conventions(NamedTuple):
       uniform_start: whether the estimates of distillation start uniform, instead of at a device's own soft decisions.
       adapts_choco_step: whether the default of `choco_step_size` follows from the compressor, or is a constant.
       reads_graph_declarations: whether an edge list can declare itself directed or bipartite.
+      compresses_baselines: whether a sweep's shared compressor reaches FedMD, FedProto and their like.
     """
 
     reading: ReadingRules = ReadingRules()
@@ -36,3 +37,4 @@ class Conventions(NamedTuple):
     uniform_start: bool = False
     adapts_choco_step: bool = True
     reads_graph_declarations: bool = True
+    compresses_baselines: bool = True

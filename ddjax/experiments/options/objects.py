@@ -234,7 +234,7 @@ class ObjectNames:
         if isinstance(value, str | os.PathLike):
             return os.fspath(value)
         kind = setting.removeprefix("parameter_")
-        if kind == "proxy":
+        if kind in ("proxy", "server_model"):
             kind = "models"
         elif kind.endswith("_schedule"):
             kind = "schedule"
@@ -372,7 +372,7 @@ class ObjectNames:
 
     def _name_algorithm(self, entry: Any) -> str:
         if not isinstance(entry, AlgorithmEntry):
-            raise InputError(f"algorithm takes a name, or a function with the decorator @ddjax.method; got {entry!r}")
+            raise InputError(f"algorithm takes a name, a @ddjax.method or a @ddjax.protocol; got {entry!r}")
         entry = follow_reload(entry)
         return self._add(ALGORITHMS, dataclasses.replace(entry, name=self._free_name(entry.name)), entry)
 

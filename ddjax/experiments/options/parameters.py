@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.backend.contexts import set_temporarily
+from ddjax.deprecated.calls import read_own_signature
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import ADDED_SECTION, Field, Role, Sweep, builtin_fields
 from ddjax.mixing import MIXERS
@@ -184,3 +185,11 @@ def list_shipped_fields(settings: type) -> dict[str, Field]:
         for entry in registry.own.values()
         for name, field in list_entry_fields(entry, registry).items()
     }
+
+
+def describe_undeclared_argument(name: str, given: Any = None) -> str:
+    """Say how to make an argument of the `given` or of a registered algorithm a setting; empty if none has it."""
+    for entry in [given] if isinstance(given, ConfiguredEntry) else ALGORITHMS.additions():
+        if name in read_own_signature(entry.build).parameters and name not in entry.settings:
+            return f'declare it in the entry of {entry.name}, as in parameters={{"{name}": Parameter("Its help.")}}'
+    return ""

@@ -43,6 +43,7 @@ _CHOOSING: dict[str, Registry] = {"mixing": MIXERS, **_OF_ALGORITHMS, "partition
 _DEPENDENT = select_fields(lambda field: field.needs_any)
 _OF_METHODS = {"compressor": ", methods that call net.compress", "l1_penalty": ", methods that call net.prox"}
 _OF_METHODS["participation"] = ", methods that use net.participants"
+_OF_METHODS["server_model"] = "protocols whose decorator names a server_model"
 _DEFAULT_CLOCK = "phones:1"
 IGNORED_NO_REFERENCE = "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set"
 _NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *_CHOOSING.values())
@@ -68,7 +69,8 @@ class ResolvedSettings(NamedTuple):
 @functools.cache
 def _builtin_entry_settings() -> frozenset[str]:
     """Return the settings that built-in registry entries refer to, ignoring entries that users register."""
-    return frozenset(name for registry in _NAMING for entry in registry.own.values() for name in entry.names)
+    names = (name for registry in _NAMING for entry in registry.own.values() for name in entry.names)
+    return frozenset({*names, "server_model"})  # which only users' protocols take
 
 
 def check_entries() -> None:
@@ -194,7 +196,7 @@ def _find_idle_settings(entry: AlgorithmEntry, settings: Settings, effective: Se
         idle += ["server_learning_rate", "server_epsilon"]
     if effective.server_optimizer and not takes_epsilon(effective.server_optimizer):
         idle.append("server_epsilon")
-    models = [*settings.models.split("+"), effective.proxy]
+    models = [*settings.models.split("+"), effective.proxy, effective.server_model]
     if not any(_applies_activation(model) for model in models if model):
         idle.append("activation")
     if "polyak_limit" in names and not is_sgd(effective.optimizer):
@@ -263,8 +265,8 @@ def _may_soften_decisions(entry: AlgorithmEntry) -> bool:
 
 
 def _is_transparent(entry: AlgorithmEntry) -> bool:
-    """Return whether ddjax knows everything that an algorithm reads, as it does of its own and of a method."""
-    return ALGORITHMS.is_builtin(entry.name) or "method" in entry.traits
+    """Return whether ddjax knows everything that an algorithm reads, as of its own, a method and a protocol."""
+    return ALGORITHMS.is_builtin(entry.name) or bool(entry.traits & {"method", "protocol"})
 
 
 def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
@@ -490,6 +492,8 @@ def check_settings(settings: Settings) -> ResolvedSettings:
             without = f"--dataset={settings.dataset}" if of_data else _choice_ignoring(name, resolved)
             if without == settings.algorithm and "method" in resolved.entry.traits:
                 choices = textwrap.shorten(choices, 80, placeholder=" …") + _OF_METHODS.get(name, "")
+            elif without == settings.algorithm and "protocol" in resolved.entry.traits:
+                choices = textwrap.shorten(choices, 80, placeholder=" …") + "; see help(ddjax.protocol)"
             elif without == settings.algorithm and resolved.entry is not ALGORITHMS.own.get(resolved.entry.name):
                 choices = (
                     f"{textwrap.shorten(choices, 80, placeholder=' …')}; to use it, add it to `settings` in your entry"

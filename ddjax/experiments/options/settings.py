@@ -840,6 +840,13 @@ class Settings:
         alters="models",
         blank_is_value=True,
     )
+    server_model: str = _distillation(
+        "",
+        "Model at the server of a protocol that has one. Default: the model that the protocol names.",
+        kw_only=True,
+        registry=MODELS,
+        yields=True,
+    )
     ablate: str = _distillation(
         "",
         "Components of dual distillation to leave out in an ablation, joined by +: duals, whitening, mixup, "

@@ -122,11 +122,13 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     @property
     def absent(self) -> int:
         """Number of devices whose models were trained but not saved."""
-        summary = (
-            self._contents.summary if self._contents else json.loads((self._folder / "summary.json").read_text("utf-8"))
-        )
-        counts = summary["models"]
-        return counts["trained"] - counts["kept"]
+        return self._counts["trained"] - self._counts["kept"]
+
+    @functools.cached_property
+    def _counts(self) -> dict[str, Any]:
+        if self._contents:
+            return self._contents.summary["models"]
+        return json.loads((self._folder / "summary.json").read_text("utf-8"))["models"]
 
     def __len__(self) -> int:
         return len(self._numbers)

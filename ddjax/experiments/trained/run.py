@@ -105,16 +105,17 @@ class TrainedRun:
         for named in () if contents else objects:
             if (name := named.entry.name) not in recorded:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
+        names = "+".join(filter(None, [self._flags["models"], self._flags.get("server_model")]))
         with INCLUDING:
             include = pin_files(include)
-            objects = bound_objects(bind_registered(BoundSpec(self._flags["models"], objects), MODELS))
+            objects = bound_objects(bind_registered(BoundSpec(names, objects), MODELS))
         compared = objects if self._included and not contents else []
         matches = [match_trained_model(model, self._config) for model in compared]
         check_included_files(include, matches, self._config, self.path)
         for model, match in zip(compared, matches, strict=True):
             warn_of_changed_model(model, match, self._config, say)
         objects = [named._replace(identity=identify_model(named.entry)) for named in objects]
-        self._spec = BoundSpec(self._flags["models"], objects)  # which can be pickled, unlike its objects
+        self._spec = BoundSpec(names, objects)  # which can be pickled, unlike its objects
 
     def _read_results(self) -> Self:
         """Read the results and the models of a finished run at once, because resuming the run replaces its files."""
@@ -224,6 +225,11 @@ class TrainedRun:
         if device in ("mean", "average") and (absent := self.models.absent):
             self._say(
                 f"the run did not keep the models of {format_count(absent, 'device')}; the {device} is over the others"
+            )
+        if not self.models._counts.get("scored", True):
+            self._say(
+                f"{self._flags['algorithm']} has its own function `predict`, which a run cannot save; these are the "
+                "predictions of the models in its state, so they may differ from the run's scores"
             )
         devices = [*self.models] if device == "each" else [self.models.label(device)]
         decisions = self.models.decisions(device, examples.x)
@@ -378,7 +384,7 @@ class RunCollector(Callback):
             ]
         )
         config, summary = json.loads(records_as_stored)
-        objects = bound_objects(run.experiment.settings.models)
+        objects = bound_objects(run.experiment.settings.models, run.experiment.settings.server_model)
         self.run = TrainedRun(run.folder, objects=objects, contents=Contents(config, summary, run.rows, models))
 
     def on_interrupt(self, run: RunState) -> None:

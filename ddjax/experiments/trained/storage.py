@@ -3,6 +3,7 @@
 Reading such a file executes no code. The file's metadata say which device each row of parameters belongs to.
 """
 
+import functools
 import json
 import math
 from collections.abc import Iterator, Sequence
@@ -19,16 +20,16 @@ from ddjax.backend import sharding
 from ddjax.backend.checksums import find_damage, list_recorded_files
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.construction.inputs import device_groups
+from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
 from ddjax.experiments.construction.weights import describe_schema
 from ddjax.experiments.options.extensions import read_sources
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import write_atomically
+from ddjax.learning.prediction import find_models
 from ddjax.learning.proxy import Pair
 from ddjax.models import ACTIVATIONS, MODELS, by_name
-from ddjax.simulation.personal import view_models
 from ddjax.stacked import stacked_bytes
-from ddjax.types import DevicesState
+from ddjax.types import Algorithm, DevicesState
 
 _FOLDER = "models"
 
@@ -80,15 +81,18 @@ class Selection(NamedTuple):
       trained: number of trained models, excluding those of Byzantine devices; 0 if the algorithm has no model
         parameters, as with a closed-form solution.
       megabytes: total size of these trained models, whether saved or not.
+      are_scored: whether the run's scores are known to be those of these models.
     """
 
     devices: np.ndarray
     trained: int
     megabytes: float
+    are_scored: bool = True
 
     def facts(self) -> dict[str, Any]:
         """Return the numbers of saved and of trained models, and the trained models' total MB, for `summary.json`."""
-        return {"kept": len(self.devices), "trained": self.trained, "megabytes": round(self.megabytes, 3)}
+        facts = {"kept": len(self.devices), "trained": self.trained, "megabytes": round(self.megabytes, 3)}
+        return facts if self.are_scored else facts | {"scored": False}
 
     def __str__(self) -> str:
         """Say how many models are kept and, if some are dropped, why."""
@@ -112,8 +116,7 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
         saved.
     """
     limit, state = experiment.settings.model_megabytes, experiment.simulation.shapes.state
-    if derive := experiment.algorithm.extras.get("devices"):
-        state = DevicesState(state.round, jax.eval_shape(derive, state))
+    state = jax.eval_shape(functools.partial(_view_predicting_models, experiment.algorithm), state)
     if not (stacked := jax.eval_shape(_stacked_parameters, state)):
         return Selection(np.arange(0), 0, 0.0)
     sizes = np.repeat(
@@ -128,7 +131,27 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
     )
     room = limit - shared
     step = max(1, math.ceil(total / room)) if sizes.max() <= room else len(devices) + 1
-    return Selection(devices[step - 1 :: step], len(devices), total + shared)
+    return Selection(devices[step - 1 :: step], len(devices), total + shared, _predicts_with_its_models(experiment))
+
+
+def _predicts_with_its_models(experiment: Experiment) -> bool:
+    """Return whether an algorithm's `predict` only applies the models that are saved, which a user's need not do."""
+    algorithm = experiment.algorithm
+    state = experiment.simulation.shapes.state
+    if "devices" in algorithm.extras or str(getattr(algorithm.predict, "__module__", "")).startswith("ddjax."):
+        return True
+    models = find_models(functools.partial(algorithm.predict, state)) or ()
+    saved = [stacked.params for stacked in state.devices] if hasattr(state, "devices") else state.params
+    used = [group.devices.params for group in models]
+    return [*map(id, jax.tree.leaves(used))] == [*map(id, jax.tree.leaves(saved))]
+
+
+def _view_predicting_models(algorithm: Algorithm, state: Any) -> Any:
+    """Return the state, or a substitute with the `devices` or the server's `params` that make the predictions."""
+    if get_server_model := algorithm.extras.get("_server_model"):
+        return get_server_model(state)
+    derive = algorithm.extras.get("devices")
+    return DevicesState(state.round, derive(state)) if derive else state
 
 
 def _stacked_parameters(state: Any) -> list[dict[str, jax.Array]]:
@@ -149,14 +172,17 @@ def _count_models(params: dict[str, Any]) -> int:
 
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
-    state = view_models(experiment.algorithm, state)
-    settings = experiment.settings
+    state = _view_predicting_models(experiment.algorithm, state)
+    settings = experiment.resolved.settings
+    groups = device_groups(experiment.settings)
+    if "_server_model" in experiment.algorithm.extras:
+        groups = [DeviceGroup(settings.server_model, 1)]
     owners = records.device_owners(experiment)
     server = not hasattr(state, "devices")
     if server and hasattr(state, "params"):  # on the host, adding an axis compiles nothing
         state = SimpleNamespace(params=jax.tree.map(sharding.to_host, state.params))
     models, start = [], 0
-    for group, params in zip(device_groups(settings), _stacked_parameters(state), strict=False):
+    for group, params in zip(groups, _stacked_parameters(state), strict=False):
         stop = start + _count_models(params)
         numbers = selection.devices[(selection.devices >= start) & (selection.devices < stop)]
         if len(numbers) < stop - start:

@@ -37,7 +37,8 @@ def grown(request, tmp_path_factory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "commit", ["0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb", "66b13f7c", "1de73b06"]
+    "commit",
+    ["0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb", "66b13f7c", "1de73b06", "e8ba0ebf"],
 )
 def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
@@ -200,3 +201,18 @@ def test_a_half_finished_sweep_with_two_bits_is_finished_and_its_parameters_mix_
     assert now["cell"].tolist() == then["cell"].tolist()
     now, then = (table.query("algorithm == 'dsgd'") for table in (now, then))
     np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
+
+
+@pytest.mark.slow
+def test_a_shared_compressor_reaches_ds_fl_only_in_a_new_sweep(tmp_path, monkeypatch):
+    out = copied("e8ba0ebf", "sweeps/compressed", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    flags = [*SYSTEMS, "--runs_at_once=1", "--algorithm=ds_fl,fedavg", "--compressor=uint8"]
+    for _ in range(2):  # the second call reads what this version has recorded
+        assert call(*flags, "--seeds=2", f"--sweep_dir={out}") == 0
+    now, then = map(pd.read_csv, (out / "results.csv", unpacked("e8ba0ebf") / "undisturbed/sweeps/compressed.csv"))
+    columns = ["cell", "bytes_sent_total", "loss"]
+    pd.testing.assert_frame_equal(now[columns], then[columns], rtol=1e-3)
+    assert call(*flags, "--sweep_dir=new") == 0
+    sent = pd.read_csv("new/results.csv").query("algorithm == 'ds_fl'")["bytes_sent_total"].max()
+    assert sent == 20 * 4 * 2 * (8 * 3 + 8)

@@ -54,6 +54,8 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         *(("535a9e15", name, name) for name in ("asynchronous", "choco", "distillation_choco")),
         ("66b13f7c", "distillation", "distillation"),
         ("1de73b06", "distillation", "distillation"),
+        *(("e8ba0ebf", name, name) for name in ("fedmd", "kt_pfl", "fedproto", "fedtgp", "lg_fedavg", "feddf")),
+        *(("e8ba0ebf", name, name) for name in ("choco", "rounded", "views")),
     ],
 )
 def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):
@@ -130,6 +132,17 @@ def test_a_rule_with_a_table_and_two_compressed_arrays_continues_unchanged(tmp_p
     assert call("--resume", f"--output_dir={run}", "--rounds=40", "--include=two_arrays.py") == 0
     columns = ["round", "loss", "disagreement", "bytes_sent_total"]
     twin = pd.read_csv(unpacked("66b13f7c") / f"undisturbed/{name}.csv")
+    pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "file"), [("declared", "declared.py"), ("attention", "attention.py")])
+def test_a_run_keeps_the_sizes_of_its_messages(tmp_path, monkeypatch, name, file):
+    run = copied("e8ba0ebf", f"train/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert call("--resume", f"--output_dir={run}", f"--include={file}") == 0
+    columns = ["round", "loss", "bytes_sent_total"]
+    twin = pd.read_csv(unpacked("e8ba0ebf") / f"undisturbed/{name}.csv")
     pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
 
 
