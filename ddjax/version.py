@@ -3,4 +3,4 @@
 __version__ = "0.12.0.dev0"
 
 # Revision of the computations, which `config.json` records. It grows with each release that corrects results.
-REVISION = 11
+REVISION = 12

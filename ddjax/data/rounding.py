@@ -12,11 +12,12 @@ from ddjax.types import Problem
 
 
 def round_reference(
-    dataset: Dataset, problem: Problem, record: ReferenceSet, bits: int
+    dataset: Dataset, problem: Problem, record: ReferenceSet, bits: int, uses_quantiles: bool
 ) -> tuple[Problem, ReferenceSet]:
-    """Round the reference inputs to the nearest of `2 ** bits` evenly spaced levels, and count their bytes anew.
+    """Round the reference inputs to the nearest of `2 ** bits` levels, and count their bytes anew.
 
-    Images share one range. Each column of a table, and each channel of signals, has its own.
+    Images share evenly spaced levels. Each column of a table, and each channel of signals, has its own levels. With
+    `uses_quantiles`, they lie at the means of its quantiles, if that is more accurate and still saves traffic.
 
     Raises:
       InputError: the inputs are no measurements, have fewer bits already, or are not sent.
@@ -28,14 +29,30 @@ def round_reference(
     low = x.min(axes)
     step = np.ptp(x, axes) / (2**bits - 1)
     rounded = low + step * np.round((x - low) / np.where(step > 0, step, 1))
+    number_bytes = _count_bytes_per_number(dataset, problem)
+    num_levels = np.full(low.size, 2)  # two numbers describe evenly spaced levels
+    saved_bits = record["known"] * (x[0].size // low.size) * (8 * number_bytes - bits)
+    if uses_quantiles and has_range_per_column and 8 * number_bytes * 2**bits < saved_bits:
+        for column in range(low.size):
+            exact = x[..., column]
+            levels, candidate = _round_to_quantiles(exact, bits)
+            if np.square(candidate - exact).sum() < 0.99 * np.square(rounded[..., column] - exact).sum():
+                rounded[..., column] = candidate
+                num_levels[column] = len(levels)
     if problem.reference.dtype.kind in "biu":
         rounded = np.round(rounded)
     labels = problem.reference_labels
     label_bytes = 0 if labels is None else labels.nbytes // len(x)
-    range_bytes = 2 * low.size * _count_bytes_per_number(dataset, problem)
-    sent = math.ceil(record["known"] * x[0].size * bits / 8) + range_bytes + record["known"] * label_bytes
+    level_bytes = int(num_levels.sum()) * number_bytes
+    sent = math.ceil(record["known"] * x[0].size * bits / 8) + level_bytes + record["known"] * label_bytes
     record = record | {"bits": bits, "bytes_to_distribute": problem.network.devices * sent}
     return problem._replace(reference=jax.device_put(rounded.astype(problem.reference.dtype))), record
+
+
+def _round_to_quantiles(x: np.ndarray, bits: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the distinct means of `2 ** bits` equally large parts of the sorted numbers, and the nearest for each."""
+    levels = np.unique([part.mean() for part in np.array_split(np.sort(x, None), min(2**bits, x.size))])
+    return levels, levels[np.searchsorted((levels[1:] + levels[:-1]) / 2, x)]
 
 
 def _count_bytes_per_number(dataset: Dataset, problem: Problem) -> int:

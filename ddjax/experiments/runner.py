@@ -18,6 +18,7 @@ from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment, load_reference_labels
 from ddjax.experiments.descriptions.messages import reference_bytes
+from ddjax.experiments.descriptions.weaknesses import describe_collapse
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.storage import records
@@ -170,6 +171,18 @@ class ScheduleWarner(Callback):
                 f"a model of {settings.algorithm} ran ahead of its learning rate schedule, which Learner.update "
                 "advances with each step; take further steps with ddjax.learning.distill_on_reference"
             )
+
+
+class CollapseWarner(Callback):
+    """Callback that passes a text to `warn` if a run has failed to learn."""
+
+    def __init__(self, warn: Callable[[str], None]):
+        self._warn = warn
+
+    def on_training_end(self, run: RunState) -> None:
+        """Judge the last evaluation."""
+        if text := describe_collapse(run.experiment, run.evaluation):
+            self._warn(text)
 
 
 class Run:

@@ -36,7 +36,15 @@ from ddjax.experiments.options.resolution import (
 )
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.overview import describe_experiment
-from ddjax.experiments.runner import Callback, Run, RunState, SaveTimer, ScheduleWarner, UndefinedScoreWarner
+from ddjax.experiments.runner import (
+    Callback,
+    CollapseWarner,
+    Run,
+    RunState,
+    SaveTimer,
+    ScheduleWarner,
+    UndefinedScoreWarner,
+)
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.storage.resuming import (
@@ -256,7 +264,7 @@ def _train(
     saver = Checkpointer(folder) if folder else None
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
     observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn)]
-    observers += [ScheduleWarner(caller.warn), *stored, *callbacks]
+    observers += [ScheduleWarner(caller.warn), CollapseWarner(caller.warn), *stored, *callbacks]
     run = Run(experiment, observers, resume, earlier_rows, folder=path)
     try:
         summary = _run_to_end(run, saver, caller.interrupted)

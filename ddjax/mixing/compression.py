@@ -6,6 +6,7 @@ write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`.
 algorithms follow from `declare_contractive` and `declare_unbiased`.
 """
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable
@@ -39,29 +40,55 @@ class Compressor(NamedTuple):
     message_bytes: Callable[[tuple[int, ...]], int]
 
 
-class _Entrywise(DeclaredFunction):
-    """A function `compress` that rounds each entry on its own, given the range of the message."""
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Declared(DeclaredFunction):
+    """A function `compress` with all that is declared about it; `declare_unbiased` explains two of the attributes.
+
+    Attributes:
+      is_entrywise: whether it rounds each entry on its own, given the range of the message.
+      is_for_classes: whether it takes the last axis for classes.
+      shrinks: whether it is a biased contraction.
+      is_low_rank: whether it keeps the leading directions of a matrix.
+      unchecked: the compressor as it was before `require_contraction`.
+    """
+
+    is_entrywise: bool = False
+    is_for_classes: bool = False
+    shrinks: bool = False
+    is_low_rank: bool = False
+    variance: Callable[[int], float] | None = None
+    contracts: Callable[[int], bool] | None = None
+    unchecked: Compressor | None = None
 
 
-class _ForClasses(DeclaredFunction):
-    """A function `compress` that takes the last axis for classes."""
+_Entrywise = functools.partial(_Declared, is_entrywise=True)
+_ForClasses = functools.partial(_Declared, is_for_classes=True)
 
 
-# These properties are no fields of `Compressor`, on which the names of stored runs depend.
+# These two types declare nothing, but the names of stored runs depend on them.
 class _Contractive(Compressor):
     pass
 
 
 class _Unbiased(Compressor):
-    variance: Callable[[int], float] | None = None
-    contracts: Callable[[int], bool]
-    unchecked: Compressor | None = None
+    def contracts(self, size: int) -> bool:
+        return read_declarations(self).contracts(size)
 
-    def _replace(self, **changes: Any) -> "_Unbiased":
-        copy = super()._replace(**changes)
-        if copy.compress is self.compress:
-            vars(copy).update(vars(self))
-        return copy
+
+def read_declarations(compressor: Compressor) -> Any:
+    """Return what a compressor declares. Its function `compress` carries that, so that every copy has it."""
+    return compressor.compress if isinstance(compressor.compress, _Declared) else _Declared(compressor.compress)
+
+
+def list_hashed_declarations(value: Any) -> dict[str, Any]:
+    """Return the declarations that belong to the identity of a compressor; any other value has none."""
+    names = ("variance", "contracts", "unchecked") if isinstance(value, _Unbiased) else ()
+    declared = {name: getattr(read_declarations(value), name) for name in names}
+    return {name: item for name, item in declared.items() if item}
+
+
+def _declare(compressor: Compressor, **changes: Any) -> _Declared:
+    return dataclasses.replace(read_declarations(compressor), **changes)
 
 
 def declare_unbiased(
@@ -75,34 +102,36 @@ def declare_unbiased(
       contracts: `(P) → bool`, whether the error of a typical message is smaller than the message; `ω < 1` suffices.
         If it is false, algorithms with error feedback refuse the compressor.
     """
-    marked = _Unbiased(*compressor)
-    marked.variance = variance
-    marked.contracts = contracts
-    return marked
+    compress = _declare(compressor, variance=variance, contracts=contracts, shrinks=False, unchecked=None)
+    return _Unbiased(compress, compressor.message_bytes)
 
 
-def declare_contractive(compressor: Compressor) -> Compressor:
-    """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it."""
-    return _Contractive(*compressor)
+def declare_contractive(compressor: Compressor, *, low_rank: bool = False) -> Compressor:
+    """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it.
+
+    `low_rank` says that it keeps the leading directions of each matrix, so that short runs of CHOCO get a larger step.
+    """
+    compress = _declare(compressor, shrinks=True, is_low_rank=low_rank, variance=None, unchecked=None)
+    return _Contractive(compress, compressor.message_bytes)
 
 
 def replace_compress(compressor: Compressor, compress: Callable) -> Compressor:
-    """Give a compressor another function `compress`, for which its declarations hold, too."""
-    replaced = compressor._replace(compress=compress)
-    if isinstance(compressor, _Unbiased):
-        vars(replaced).update(vars(compressor), unchecked=None)
-    return replaced
+    """Give a compressor another function `compress`, for which its declarations of bias and rank hold, too."""
+    new = read_declarations(Compressor(compress, compressor.message_bytes))
+    kinds = {"is_entrywise": new.is_entrywise, "is_for_classes": new.is_for_classes}
+    return compressor._replace(compress=_declare(compressor, function=new.function, unchecked=None, **kinds))
 
 
 def shrinks_messages(compressor: Compressor) -> bool:
     """Return whether a compressor is declared as a biased contraction."""
-    return isinstance(compressor, _Contractive)
+    return read_declarations(compressor).shrinks
 
 
 def require_contraction(compressor: Compressor | None) -> Any:
     """Return a compressor for error feedback, whose `message_bytes` refuses a size at which it is not contractive."""
-    if not (isinstance(compressor, _Unbiased) and compressor.variance):
+    if not (compressor and get_variance(compressor)):
         return compressor
+    compressor = _Unbiased(*compressor)
 
     def message_bytes(shape: tuple[int, ...]) -> int:
         count = compressor.message_bytes(shape)
@@ -113,29 +142,27 @@ def require_contraction(compressor: Compressor | None) -> Any:
             )
         return count
 
-    checked = _Unbiased(compressor.compress, message_bytes)
-    vars(checked).update(vars(compressor), unchecked=compressor)
-    return checked
+    return _Unbiased(_declare(compressor, unchecked=compressor), message_bytes)
 
 
 def waive_contraction(compressor: Compressor) -> Compressor:
     """Undo `require_contraction`, for a mixer that turns out to need no error feedback."""
-    return getattr(compressor, "unchecked", None) or compressor
+    return read_declarations(compressor).unchecked or compressor
 
 
 def get_variance(compressor: Compressor) -> Any:
     """Return the function `variance` of `declare_unbiased`; `None` if the compressor is not declared as unbiased."""
-    return compressor.variance if isinstance(compressor, _Unbiased) else None
+    return read_declarations(compressor).variance
 
 
 def is_entrywise(compressor: Compressor) -> bool:
     """Return whether a compressor rounds each entry on its own, given the range of the message."""
-    return isinstance(compressor.compress, _Entrywise)
+    return read_declarations(compressor).is_entrywise
 
 
 def is_for_classes(compressor: Compressor) -> bool:
     """Return whether a compressor takes the last axis of a message for classes."""
-    return isinstance(compressor.compress, _ForClasses)
+    return read_declarations(compressor).is_for_classes
 
 
 def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
@@ -157,7 +184,9 @@ def apply_per_position(compressor: Compressor, width: int) -> Compressor:
         return shape if shape[-1] % width else (*shape[:-1], shape[-1] // width, width)
 
     compress = _ForClasses(lambda key, x: compressor.compress(key, x.reshape(split(x.shape))).reshape(x.shape))
-    return compressor._replace(compress=compress, message_bytes=lambda shape: compressor.message_bytes(split(shape)))
+    return replace_compress(compressor, compress)._replace(
+        message_bytes=lambda shape: compressor.message_bytes(split(shape))
+    )
 
 
 def number_bytes() -> int:

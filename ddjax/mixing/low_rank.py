@@ -54,10 +54,10 @@ def low_rank(rank: int, bits: int | None = None) -> Compressor:
         basis = jax.vmap(round_vector)(_find_column_space(key, x, int(rank)))
         return basis.T @ _fit_coefficients(basis, x, round_vector)
 
-    return declare_contractive(per_layer(Compressor(compress, message_bytes), "matrices"))
+    return declare_contractive(per_layer(Compressor(compress, message_bytes), "matrices"), low_rank=True)
 
 
-def orthonormalize(rows: jax.Array) -> jax.Array:
+def _orthonormalize(rows: jax.Array) -> jax.Array:
     """Apply Gram–Schmidt to the rows `[R, n]`; a row that vanishes stays zero.
 
     `jnp.linalg.qr` would call a solver library once per device.
@@ -74,8 +74,9 @@ def orthonormalize(rows: jax.Array) -> jax.Array:
 def _find_column_space(key: jax.Array, x: jax.Array, rank: int) -> jax.Array:
     """Return orthonormal rows `[rank, m]` that approximately span the leading left singular vectors of `x` `[m, n]`."""
     right = jax.random.uniform(key, (rank, x.shape[1]), x.dtype, -1, 1)
-    basis = orthonormalize(right @ x.T)
-    return orthonormalize(basis @ x @ x.T)  # one iteration costs a tree five points of accuracy, and a third gains none
+    basis = _orthonormalize(right @ x.T)
+    # One iteration costs a tree five points of accuracy, and a third gains none.
+    return _orthonormalize(basis @ x @ x.T)
 
 
 def _fit_coefficients(basis: jax.Array, x: jax.Array, round_vector: Callable) -> jax.Array:

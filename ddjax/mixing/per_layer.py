@@ -4,18 +4,22 @@ import dataclasses
 import math
 import re
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Literal, get_args
 
 import jax
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.compression import COMPRESSORS, Compressor, replace_compress
+from ddjax.mixing.declared import strip_declaration
 from ddjax.registry import Argument, TitledEntry
 from ddjax.types import PyTree
 
 Shape = tuple[int, ...]
 View = Literal["vectors", "arrays", "matrices"]
 _OUTPUTS_FIRST = re.compile(r"(^|\.)weight(_[a-z]+)?(\.|$)")  # the names of kernels in PyTorch and Equinox
+# Whether the algorithm that is being traced belongs to a run of ddjax 0.11, whose messages must keep their sizes.
+KEEPS_EARLIER_SHAPES: ContextVar[bool] = ContextVar("keeps_earlier_shapes", default=False)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -40,7 +44,7 @@ def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
       view: what the compressor gets: flat `vectors`; `arrays` with their own shapes; or `matrices`, in which an array
         with more than two axes is reshaped to two, and a vector stays a vector. One side of such a matrix is the axis
         of the output channels. That is the first axis of an array named `weight`, as in PyTorch, and otherwise the last
-        axis, as in Flax.
+        axis, as in Flax. Of three axes, the first stands alone if it is longer than the last, as in Flax's attention.
 
     Raises:
       InputError: the view is unknown.
@@ -62,7 +66,8 @@ def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
 
 def get_view(compressor: Compressor) -> View | None:
     """Return the `view` of `per_layer`; `None` for a compressor that gets a whole message."""
-    return compressor.compress.view if isinstance(compressor.compress, _PerLayer) else None
+    function = strip_declaration(compressor.compress)
+    return function.view if isinstance(function, _PerLayer) else None
 
 
 def sees_shapes(compressor: Compressor) -> bool:
@@ -72,7 +77,7 @@ def sees_shapes(compressor: Compressor) -> bool:
 
 def unwrap_layers(compressor: Compressor) -> Compressor:
     """Undo the default view of `per_layer`, which does nothing to a message that is a single array."""
-    function = compressor.compress
+    function = strip_declaration(compressor.compress)
     if isinstance(function, _PerLayer) and function.view == "vectors":
         return replace_compress(compressor, function.compress)
     return compressor
@@ -84,6 +89,8 @@ def matrix_shape(name: str, shape: Shape) -> Shape:
         return shape or (1,)
     if _OUTPUTS_FIRST.search(name):
         return shape[0], math.prod(shape[1:])
+    if len(shape) == 3 and shape[0] > shape[2] and not KEEPS_EARLIER_SHAPES.get():  # [features, heads, size of a head]
+        return shape[0], shape[1] * shape[2]
     return math.prod(shape[:-1]), shape[-1]
 
 

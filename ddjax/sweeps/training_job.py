@@ -20,7 +20,16 @@ from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.scores import summarize_evaluation
 from ddjax.experiments.options.resolution import destabilizing_settings
 from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.runner import Callback, RowWriter, Run, RunState, SaveTimer, ScheduleWarner, UndefinedScoreWarner
+from ddjax.experiments.runner import (
+    Callback,
+    CollapseWarner,
+    RowWriter,
+    Run,
+    RunState,
+    SaveTimer,
+    ScheduleWarner,
+    UndefinedScoreWarner,
+)
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.configs import holds_sweep
 from ddjax.experiments.storage.files import align_columns, csv_text
@@ -199,6 +208,8 @@ class _Training:
             self._outcomes[cell.name] = Outcome.from_json(saved["outcome"])
             return Run(experiment, name=cell.name)
         callbacks: list[Callback] = [UndefinedScoreWarner(self._channel.warn), ScheduleWarner(self._channel.warn)]
+        if cell.settings.evaluate_on != "validation":  # a search for hyperparameters is expected to try poor ones
+            callbacks.append(CollapseWarner(lambda text: self._channel.warn(f"{cell.label or cell.name}: {text}")))
         if cell.settings.tensorboard:
             callbacks.append(_RowSender(self._channel, position))
         if self._job.make_callbacks:

@@ -101,3 +101,29 @@ def test_powersgd_equals_the_loop_of_its_paper():
             x = x - ETA * (step + velocity)
         np.testing.assert_allclose(states[-1][0][name][0], x, atol=1e-4)
     assert run.summary["bytes_sent_total"] == 8 * 2 * N * 4 * (4 + RANK * (4 + 6) + RANK * (5 + 4))
+
+
+def train_toward(target, rank, delay):
+    """Fit a matrix, whose gradient is zero until the bias has moved if there is a `delay`; return it and the bytes."""
+
+    def apply(params, x):
+        gate = jax.lax.stop_gradient(params["bias"][0] > 0.5) if delay else 1
+        return jnp.broadcast_to(jnp.append(gate * params["kernel"], params["bias"]), (len(x), target.size + 1))
+
+    model = lambda key, x: {"bias": jnp.zeros(1), "kernel": jnp.zeros(target.shape)}, apply
+    client = np.zeros((4, 1), np.float32), np.tile(np.float32(np.append(target, 1)), (4, 1))
+    run = ddjax.train(
+        algorithm="powersgd", models=model, dataset={"train": [client] * 2, "test": client}, rounds=200, rank=rank,
+        loss=lambda outputs, y: jnp.square(outputs - y).sum(-1) / 2, learning_rate=0.02, reference_dataset="none",
+        verbose=False, eval_every=200,
+    )  # fmt: skip
+    return run.variables(0)["kernel"], run.summary["bytes_sent_server"] // (200 * 2 * 4) - 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rank", "delay", "numbers"), [(1, True, 32), (6, False, 6 * 32), (8, False, 16 * 16)])
+def test_a_gradient_of_rank_zero_or_one_does_no_harm(rank, delay, numbers):
+    target = np.outer(np.arange(16) > 7, RNG.normal(size=16))  # the first rows stay zero, like those of dead inputs
+    kernel, sent = train_toward(target, rank, delay)
+    np.testing.assert_allclose(kernel, target, atol=2e-3)
+    assert sent == numbers

@@ -39,11 +39,21 @@ def test_images_share_their_levels_and_other_data_stay(bits):
     assert rounded.facts["reference"]["bytes_to_distribute"] == 4 * (24 * 36 * bits // 8 + 2)
 
 
-def test_each_column_of_a_table_has_its_own_levels_and_pays_for_its_range():
+def test_each_column_of_a_table_has_its_own_levels_and_pays_for_them():
     exact, rounded = build_both(TABLE, 2)
-    expected = [round_to_levels(column, 2) for column in np.asarray(exact.problem.reference).T]
-    np.testing.assert_allclose(rounded.problem.reference.T, expected, atol=1e-4)
-    assert rounded.facts["reference"]["bytes_to_distribute"] == 4 * (24 * 5 * 2 // 8 + 5 * 2 * 4)
+    errors = np.square(rounded.problem.reference - exact.problem.reference).sum(0)
+    evenly = [np.square(round_to_levels(x, 2) - x).sum() for x in np.asarray(exact.problem.reference).T]
+    assert (errors <= np.array(evenly) + 1e-5).all()
+    assert all(len(np.unique(column)) <= 4 for column in rounded.problem.reference.T)
+    level_count = np.where(errors < 0.99 * np.array(evenly), 4, 2).sum()
+    assert rounded.facts["reference"]["bytes_to_distribute"] == 4 * (24 * 5 * 2 // 8 + level_count * 4)
+
+
+def test_one_bit_leaves_the_error_of_the_best_quantizer_of_gaussian_numbers():
+    x = np.float32(RNG.normal(size=(3000, 4)))
+    settings = TINY | {"dataset": (x, np.arange(3000) % 3), "reference_size": 1000}
+    exact, rounded = (build(**settings, reference_bits=bits).problem.reference for bits in (0, 1))
+    assert np.square(rounded - exact).mean() / exact.var() == pytest.approx(1 - 2 / np.pi, abs=0.02)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from ddjax.experiments import build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.options.identity import identify
 from ddjax.experiments.options.titles import legend_title
-from ddjax.mixing import COMPRESSORS, Compressor
+from ddjax.mixing import COMPRESSORS, Compressor, compression
 from ddjax.mixing.base import compress_messages, compressed_bytes, compute_variance
 from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.per_layer import per_layer
@@ -108,12 +108,12 @@ def test_soft_decisions_are_one_layer():
 
 
 @pytest.mark.parametrize(
-    ("view", "shapes"), [("vectors", [(2,), (24,)]), ("arrays", [(2,), (3, 4, 2)]), ("matrices", [(2,), (12, 2)])]
+    ("view", "shapes"), [("vectors", [(2,), (24,)]), ("arrays", [(2,), (2, 6, 2)]), ("matrices", [(2,), (12, 2)])]
 )
 def test_what_a_users_compressor_gets(view, shapes):
     seen = []
     halves = per_layer(Compressor(lambda key, x: seen.append(x.shape) or x / 2, len), view)
-    message = {"bias": draw(3, 2), "kernel": draw(3, 3, 4, 2)}
+    message = {"bias": draw(3, 2), "kernel": draw(3, 2, 6, 2)}
     close(decode(halves, message), jax.tree.map(lambda x: x / 2, message))
     assert seen == shapes
     assert compressed_bytes(halves, message) == sum(map(len, shapes))
@@ -206,3 +206,27 @@ def test_a_server_stays_stable_if_devices_have_received_different_means(problem,
     (mixed, _), _ = jax.lax.scan(mix, (x, mixer.init(0 * x, 1)), jax.random.split(KEY, 1500))
     assert np.ptp(mixed, 0).max() < 1e-3
     assert np.abs(mixed).max() < np.abs(x).max()
+
+
+@pytest.mark.parametrize(
+    ("shape", "matrix"),
+    [((64, 8, 8), (64, 64)), ((8, 8, 64), (64, 64)), ((5, 16, 32), (80, 32)), ((3, 3, 4, 2), (36, 2))],
+)
+def test_flaxs_attention_costs_what_a_square_matrix_costs(shape, matrix):
+    message = {"kernel": jnp.zeros((2, *shape))}
+    assert compressed_bytes(COMPRESSORS.parse("low_rank:1").build(), message) == 4 * sum(matrix)
+
+
+@pytest.mark.parametrize(
+    "spec", ["bits:2", "sign", "top_classes:2", "low_rank:1", "per_layer:unbiased_qsgd:2", "uint8"]
+)
+def test_a_copy_of_a_compressor_keeps_its_declarations(spec):
+    def list_properties(compressor):
+        variance = compression.get_variance(compressor)
+        readers = compression.shrinks_messages, compression.is_entrywise, compression.is_for_classes
+        return variance and variance(9), *(read(compressor) for read in readers)
+
+    built = COMPRESSORS.parse(spec).build()
+    assert any(list_properties(built))
+    for copy in compression.Compressor(*built), built._replace(message_bytes=len), require_contraction(built):
+        assert list_properties(copy) == list_properties(built)

@@ -1,5 +1,6 @@
 """Baselines of the optimization literature, written as `ddjax.method` takes them."""
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,7 +11,7 @@ from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
-from ddjax.mixing.low_rank import orthonormalize
+from ddjax.mixing.per_layer import KEEPS_EARLIER_SHAPES
 from ddjax.registry import Parameter
 
 
@@ -197,6 +198,14 @@ def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -
     return {"x": x, "w": w, "full": full}
 
 
+def _is_factored(shape: tuple[int, ...], rank: int) -> bool:
+    return len(shape) == 2 and (rank * sum(shape) < math.prod(shape) or KEEPS_EARLIER_SHAPES.get())
+
+
+def _replace_nonzero_rows(old: jax.Array, new: jax.Array) -> jax.Array:
+    return old.at[: len(new)].set(jnp.where(new.any(1, keepdims=True), new, old[: len(new)]))
+
+
 def _start_powersgd(x: jax.Array, net: Operations) -> dict:
     return {"error": 0 * x, "velocity": 0 * x[0], "right": jax.random.normal(net.key(), x[0].shape)}
 
@@ -206,21 +215,22 @@ def powersgd(s: Any, net: Operations, step_size: float, momentum: float, weight_
     """PowerSGD (Vogels, Karimireddy, Jaggi, NeurIPS 2019, algorithms 1 and 2), with a server for its two all-reduces.
 
     One power iteration approximates each matrix of the mean gradient, and starts from the last round's right factor,
-    which is kept in the first rows of that matrix in `right`. Vectors are averaged exactly. As in the authors' code,
+    which is kept in the first rows of that matrix in `right`. A row that vanishes, as with a zero gradient, keeps its
+    earlier value. Vectors, and matrices whose factors would be larger, are averaged exactly. As in the authors' code,
     weight decay and Nesterov momentum follow the compression; unlike there, BatchNorm's scales decay, too.
     """
     decay = weight_decay * s.x
     layers = net.to_layers(net.grad(s.x) - decay + s.error, matrices=True)
-    matrices = {name: layer for name, layer in layers.items() if layer.ndim == 3}
+    matrices = {name: layer for name, layer in layers.items() if _is_factored(layer.shape[1:], rank)}
     starts = net.to_layers(s.right, matrices=True)
     with jax.default_matmul_precision("highest"):
         sketches = {name: starts[name][: min(rank, *m.shape[1:])] @ m.mT for name, m in matrices.items()}
         means = net.average(layers | sketches)
-        basis = {name: orthonormalize(means[name][0]) for name in matrices}
-        right = net.average({name: basis[name] @ m for name, m in matrices.items()})
+        basis = {name: jnp.linalg.qr(means[name][0].T).Q.T for name in matrices}  # once, for all devices
+        right = net.average({name: basis[name] @ m for name, m in matrices.items()}) if matrices else {}
         decoded = means | {name: basis[name].T @ right[name] for name in matrices}
     errors = {name: layers[name] - decoded[name] if name in matrices else 0 * layers[name] for name in layers}
-    starts |= {name: starts[name].at[: len(basis[name])].set(right[name][0]) for name in matrices}
+    starts |= {name: _replace_nonzero_rows(starts[name], right[name][0]) for name in matrices}
     gradient = net.from_layers(decoded)[0] + decay[0]
     velocity = momentum * s.velocity + gradient
     x = s.x - step_size * (gradient + velocity)

@@ -15,10 +15,11 @@ import numpy as np
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.construction.factory import Hyperparameters, for_parameters
 from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.settings import Settings, get_conventions
 from ddjax.learning import Population
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
+from ddjax.mixing.compression import read_declarations
 from ddjax.mixing.per_layer import sees_shapes
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
@@ -58,7 +59,7 @@ def choose_choco_steps(
     changes: dict[str, Any] = {}
     if entry.parameter_mixer in values and _lacks_step("parameters", second := for_parameters(settings)):
         step = _estimate_stable_step(probe("parameters", second.compressor), topology)
-        step += _estimate_slack(second.compressor, settings.rounds / settings.parameters_every)
+        step += estimate_slack(second, settings.rounds / settings.parameters_every)
         changes[entry.parameter_mixer] = _as_setting(step)
     # Dual distillation is designed around signs with the step size 1.
     sends_signs_of_logits = entry.mixes == "logits" and settings.compressor in ("", "sign")
@@ -66,7 +67,7 @@ def choose_choco_steps(
         measured = probe(entry.mixes, settings.compressor)
         step = _estimate_stable_step(measured, topology, entry.traits)
         if entry.mixes == "parameters" and not entry.traits & {"corrects_drift", "global_momentum"}:
-            step += _estimate_slack(settings.compressor, settings.rounds)
+            step += estimate_slack(settings, settings.rounds)
         # The pull toward a device's own soft decisions damps the effect of stale copies, but not that of noise.
         if settings.consensus_step_size_schedule == "constant" and measured.energy < 1:
             step += values["consensus_step_size"] / 2
@@ -84,13 +85,15 @@ def _build_compressor(quantity: str, spec: str) -> Compressor:
     return COMPRESSORS.parse(spec or MIXERS["choco"].usual[quantity]["compressor"]).build()
 
 
-def _estimate_slack(spec: str, exchanges: float) -> float:
+def estimate_slack(settings: Settings, exchanges: float) -> float:
     """Return by how much a compressor of low rank may exceed the stable step size, in a run with so many exchanges.
 
     Trained layers change in a few directions, which such a compressor sends at once. An unstable step must first
     excite all the others, and that takes a number of exchanges in inverse proportion to the excess.
     """
-    if not sees_shapes(_build_compressor("parameters", spec)):
+    compressor = _build_compressor("parameters", settings.compressor)
+    is_declared = read_declarations(compressor).is_low_rank
+    if not (is_declared if get_conventions(settings).fits_matrices else sees_shapes(compressor)):
         return 0.0
     return _TOLERATED_EXCESS / max(exchanges, _FEWEST_EXCHANGES)
 

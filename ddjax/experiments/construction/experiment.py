@@ -513,6 +513,7 @@ def _attach_customization(
         custom = custom._replace(disagreement_sample=_DISAGREEMENT_SAMPLE)
     if get_conventions(settings).uniform_start or is_study:
         custom = custom._replace(uniform_start=True)
+    custom = custom._replace(keeps_earlier_shapes=not get_conventions(settings).fits_matrices)
     return problem, _customize_groups(groups, **custom._replace(models=cache)._asdict())
 
 

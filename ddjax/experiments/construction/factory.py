@@ -14,6 +14,7 @@ from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
@@ -65,7 +66,7 @@ from ddjax.mixing.checks import largest_step_size
 from ddjax.mixing.compression import apply_per_position, require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
-from ddjax.mixing.per_layer import unwrap_layers
+from ddjax.mixing.per_layer import KEEPS_EARLIER_SHAPES, unwrap_layers
 from ddjax.mixing.registry import FAULTS
 from ddjax.models import by_name, micro_batch_for
 from ddjax.models.build import Constructor
@@ -478,6 +479,10 @@ def build_algorithm(
         built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
+    if groups[0].customization.keeps_earlier_shapes:
+        keep = set_temporarily(KEEPS_EARLIER_SHAPES, True)
+        init, round, _, message_bytes, check, _ = built
+        built = built._replace(init=keep(init), round=keep(round), message_bytes=keep(message_bytes), check=keep(check))
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest, "_mixers": mixers}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
     if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):

@@ -434,7 +434,11 @@ def prepare_inputs(
     metadata["notes"] = metadata["notes"] + notes
     if settings.reference_bits and "reference_bits" in resolved.used:
         problem, metadata["reference"] = round_reference(
-            dataset, problem, metadata["reference"], settings.reference_bits
+            dataset,
+            problem,
+            metadata["reference"],
+            settings.reference_bits,
+            get_conventions(settings).rounds_to_quantiles,
         )
     metadata["digest"] = digest_inputs(dataset, reference, topology)
     metadata["files"] = file_digests(settings)

@@ -13,7 +13,8 @@ from ddjax.models.hub_files import Origin, pin_origins, resolve_place
 
 def record_models(settings: Settings) -> dict[str, Any]:
     """Return the metadata `pretrained` of a run, with the `Origin` of each pretrained model; empty without any."""
-    origins = {name: load_pretrained(name).origin for name in list_models(settings.values()) if is_pretrained(name)}
+    names = *list_models(settings.values()), settings.server_model
+    origins = {name: load_pretrained(name).origin for name in names if is_pretrained(name)}
     records = {name: origin._asdict() | {"digests": dict(origin.digests)} for name, origin in origins.items()}
     return {"pretrained": records} if records else {}
 
@@ -62,6 +63,5 @@ def find_new_places(stored: str, models: str) -> dict[str, str]:
 
 
 def list_models(flags: Mapping[str, Any]) -> list[str]:
-    """List the names of the models of a run, followed by those of its proxy and its server, which may be empty."""
-    names = (group.partition(":")[0] for group in flags["models"].split("+"))
-    return [*names, flags["proxy"], flags.get("server_model", "")]
+    """List the names of the models of a run, followed by that of its proxy model, which may be empty."""
+    return [*(group.partition(":")[0] for group in flags["models"].split("+")), flags["proxy"]]

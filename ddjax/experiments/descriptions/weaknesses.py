@@ -1,21 +1,31 @@
 """Warnings about settings that handicap the chosen algorithm, so that users do not unknowingly run a weak baseline."""
 
+import math
 from collections.abc import Iterator
 
-from ddjax.experiments.construction.choco_steps import find_largest_model, probe_compressor
+import numpy as np
+
+from ddjax.backend.sharding import to_host
+from ddjax.experiments.construction.choco_steps import estimate_slack, find_largest_model, probe_compressor
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.construction.factory import for_parameters
 from ddjax.experiments.options.resolution import learns_from_reference
+from ddjax.experiments.options.settings import get_conventions
 from ddjax.mixing import MIXERS
 from ddjax.mixing.compression import shrinks_messages
 from ddjax.mixing.encoded import encoded
 from ddjax.mixing.layers import find_layer
+from ddjax.simulation import Evaluation
 
 _LARGE_ERROR = 0.05  # relative squared error of a compressed message
+_FEWEST_STEPS = 300  # per device, before which a low accuracy says nothing
+_PROBED_NUMBERS = 2**22
 
 
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
     """Yield each warning about the algorithm that applies to the run."""
-    texts = (warn(experiment) for warn in (*experiment.resolved.entry.warnings, _warn_of_missing_error_feedback))
+    general = _warn_of_missing_error_feedback, _warn_of_extended_choco
+    texts = (warn(experiment) for warn in (*experiment.resolved.entry.warnings, *general))
     yield from (f"weak setting: {text}" for text in texts if text)
     if learns_from_reference(experiment.resolved.entry):
         yield from experiment.facts["reference"].get("mismatches", ())
@@ -36,3 +46,54 @@ def _warn_of_missing_error_feedback(experiment: Experiment) -> str:
         f"{layer.inner.name} has no error feedback, so the compression of the parameters costs accuracy; these mixers "
         f"compensate for it{condition}: {mixers}"
     )
+
+
+def _warn_of_extended_choco(experiment: Experiment) -> str:
+    """Warn if more rounds change the default step size of a resumed run; with the earlier one, it could diverge."""
+    _, settings, used = experiment.resolved
+    earlier = get_conventions(settings).earlier_rounds
+    if not earlier or "choco_step_size" not in used or experiment.settings.choco_step_size:
+        return ""
+    mixers = [settings, for_parameters(settings)]
+    if all(estimate_slack(mixer, earlier) == estimate_slack(mixer, settings.rounds) for mixer in mixers):
+        return ""
+    return (
+        f"the default step size of CHOCO for low rank depends on --rounds, so it changes with the extension from "
+        f"{earlier:,} to {settings.rounds:,} rounds; config.json keeps the earlier value"
+    )
+
+
+def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
+    """Return a warning if a trained classifier gains less than half as much over guessing as class means do.
+
+    The means come from half of the test examples, and classify the other half. This sign does not depend on the cause,
+    and needs neither a second run nor earlier evaluations.
+    """
+    problem = experiment.problem
+    if last.metric != "accuracy" or last.steps < _FEWEST_STEPS * experiment.population.size:
+        return ""
+    labels = to_host(problem.y_test)
+    guess = np.bincount(labels).max() / len(labels)
+    accuracy = max(last.ensemble_score, np.nanmean(last.score))
+    if 2 * accuracy > 1 + guess or experiment.facts["inputs"]["tokens"] or problem.x_test.dtype.kind != "f":
+        return ""
+    count = min(len(labels), max(_PROBED_NUMBERS // math.prod(problem.x_test.shape[1:]), 2))
+    rows = np.random.default_rng(0).permutation(len(labels))[:count]
+    x = to_host(problem.x_test[rows]).reshape(count, -1)
+    simple = _score_class_means(x, labels[rows])
+    if simple - guess < 0.2 or 2 * accuracy > simple + guess:
+        return ""
+    settings = experiment.resolved.settings
+    suspect = f"--compressor={settings.compressor} suits it, and " if settings.compressor else ""
+    return (
+        f"{settings.algorithm} has failed to learn: even its ensemble has an accuracy of {accuracy:.2f}, whereas the "
+        f"nearest class mean has {simple:.2f}; check whether {suspect}the learning rate is right"
+    )
+
+
+def _score_class_means(x: np.ndarray, labels: np.ndarray) -> float:
+    """Return the accuracy on the odd rows of `x` `[M, D]` of the nearest class mean of the even rows."""
+    classes = np.unique(labels[::2])
+    means = np.stack([x[::2][labels[::2] == label].mean(0) for label in classes])
+    nearest = (2 * x[1::2] @ means.T - np.square(means).sum(1)).argmax(1)
+    return float(np.mean(classes[nearest] == labels[1::2]))

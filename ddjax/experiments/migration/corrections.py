@@ -22,7 +22,7 @@ from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
 from ddjax.experiments.options.fields import Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.learning import OPTIMIZERS
-from ddjax.mixing import MIXERS
+from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.networks import TOPOLOGIES
@@ -360,6 +360,16 @@ _CORRECTIONS[11] = [
     (
         lambda runs: any(run["consensus"] and run["consensus"] not in CONSENSUS.own for run in runs),
         "if its consensus rule sends integers or Booleans, they were counted and compressed as floats",
+    ),
+]
+_CORRECTIONS[12] = [
+    (
+        lambda runs: any(run["algorithm"] == "powersgd" for run in runs),
+        "if a matrix starts without a gradient, as in LoRA, or has a lower rank than --rank, powersgd lost accuracy",
+    ),
+    (
+        lambda runs: _uses_own_code(runs, "compressor", COMPRESSORS),
+        "if its compressor is a copy of another one, it lost its declarations, such as that it is unbiased",
     ),
 ]
 

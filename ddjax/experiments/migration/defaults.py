@@ -11,7 +11,7 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
-_UNTIL_0_11 = Conventions(compresses_baselines=False)
+_UNTIL_0_11 = Conventions(compresses_baselines=False, fits_matrices=False, rounds_to_quantiles=False)
 _UNTIL_0_10 = _UNTIL_0_11._replace(
     reading=ReadingRules(ignores_case_of_categories=False, adapts_reference=False, scales_by_own_inputs=False)
 )
@@ -68,6 +68,7 @@ def read_run_conventions(config: Mapping[str, Any]) -> Conventions:
     inputs = config.get("data", {}).get("inputs", {})
     return read_conventions(config)._replace(
         recorded_rate=config.get("picked", {}).get("learning_rate"),
+        earlier_rounds=config.get("flags", {}).get("rounds"),
         outputs_by_id="next_token" not in inputs or "outputs_by_id" in inputs,
     )
 
@@ -118,5 +119,5 @@ def _read_release(record: Mapping[str, Any]) -> str:
 
 
 def _find_release(conventions: Conventions) -> str:
-    general = conventions._replace(recorded_rate=None, outputs_by_id=True)
+    general = conventions._replace(recorded_rate=None, earlier_rounds=None, outputs_by_id=True)
     return next(release for release, candidate in _BY_RELEASE.items() if candidate == general)

@@ -201,8 +201,13 @@ def _build_fedbn_by_shapes(population: Population, **options: Any) -> Any:
 
 
 def keep_origin(config: dict[str, Any], saved: Mapping[str, Any]) -> None:
-    """Copy into the new `config` of a resumed run what says with which release the run began."""
+    """Copy into the new `config` of a resumed run with which release, and with which defaults, the run began."""
     config["revision"] = saved["revision"]
+    replaced = [*saved.get("replaced_defaults", ())]
+    step_size = saved.get("picked", {}).get("choco_step_size")
+    if step_size and step_size != config["picked"].get("choco_step_size", step_size):
+        replaced.append({"rounds": saved["flags"]["rounds"], "choco_step_size": step_size})
+    config |= {"replaced_defaults": replaced} if replaced else {}
     config["data"] |= {name: True for name in (_OLD_MODELS, _OLD_INPUTS) if saved.get("data", {}).get(name, True)}
 
 

@@ -23,6 +23,10 @@ class Conventions(NamedTuple):
       adapts_choco_step: whether the default of `choco_step_size` follows from the compressor, or is a constant.
       reads_graph_declarations: whether an edge list can declare itself directed or bipartite.
       compresses_baselines: whether a sweep's shared compressor reaches FedMD, FedProto and their like.
+      fits_matrices: whether attention is factored by its features, `powersgd` sends small matrices whole, and only a
+        declared low rank raises the step size of CHOCO.
+      rounds_to_quantiles: whether `reference_bits` may put the levels of a column at the means of its quantiles.
+      earlier_rounds: the setting `rounds` that a resumed run had before; `None` for any other run.
     """
 
     reading: ReadingRules = ReadingRules()
@@ -38,3 +42,6 @@ class Conventions(NamedTuple):
     adapts_choco_step: bool = True
     reads_graph_declarations: bool = True
     compresses_baselines: bool = True
+    fits_matrices: bool = True
+    rounds_to_quantiles: bool = True
+    earlier_rounds: int | None = None

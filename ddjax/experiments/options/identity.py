@@ -28,6 +28,7 @@ import numpy as np
 
 from ddjax.experiments.options import libraries
 from ddjax.experiments.options.libraries import is_library, is_library_file
+from ddjax.mixing.compression import list_hashed_declarations
 from ddjax.mixing.declared import strip_declaration
 from ddjax.models.recognition import is_torch
 from ddjax.registry import Entry, Registry
@@ -164,7 +165,8 @@ class _Walk:
             self._visit_instance(value.kind, value.fields, part)
         elif isinstance(value, tuple) and hasattr(value, "_fields"):
             fields = dict(zip(value._fields, value, strict=True))
-            self._visit_instance(type(value), fields | getattr(value, "__dict__", {}), part)
+            fields |= getattr(value, "__dict__", {}) | list_hashed_declarations(value)
+            self._visit_instance(type(value), fields, part)
         elif isinstance(value, tuple):
             self._visit_items(value, part)
         elif isinstance(value, set | frozenset):

@@ -105,7 +105,7 @@ class TrainedRun:
         for named in () if contents else objects:
             if (name := named.entry.name) not in recorded:
                 raise InputError(f"the run has no model {name!r}; its models are {self._flags['models']}")
-        names = "+".join(filter(None, [self._flags["models"], self._flags.get("server_model")]))
+        names = f"{self._flags['models']}+{self._flags.get('server_model', '')}"
         with INCLUDING:
             include = pin_files(include)
             objects = bound_objects(bind_registered(BoundSpec(names, objects), MODELS))

@@ -96,7 +96,7 @@ class SplitModule:
         def restore(path: tuple, leaf: jax.Array) -> jax.Array:
             if path in discrete:
                 return leaf.round().astype(discrete[path])
-            if path in self.narrow_types:
+            if path in self.narrow_types and leaf.dtype != self.narrow_types[path]:
                 return round_to_dtype(leaf, self.narrow_types[path])
             return leaf
 

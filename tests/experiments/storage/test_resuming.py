@@ -55,7 +55,7 @@ FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # rel
         ("66b13f7c", "distillation", "distillation"),
         ("1de73b06", "distillation", "distillation"),
         *(("e8ba0ebf", name, name) for name in ("fedmd", "kt_pfl", "fedproto", "fedtgp", "lg_fedavg", "feddf")),
-        *(("e8ba0ebf", name, name) for name in ("choco", "rounded", "views")),
+        *(("e8ba0ebf", name, name) for name in ("choco", "rounded", "views", "powersgd")),
     ],
 )
 def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):
@@ -136,7 +136,10 @@ def test_a_rule_with_a_table_and_two_compressed_arrays_continues_unchanged(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "file"), [("declared", "declared.py"), ("attention", "attention.py")])
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [("declared", "declared.py"), ("attention", "attention.py"), ("attention_powersgd", "attention.py")],
+)
 def test_a_run_keeps_the_sizes_of_its_messages(tmp_path, monkeypatch, name, file):
     run = copied("e8ba0ebf", f"train/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)

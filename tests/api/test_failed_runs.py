@@ -1,0 +1,66 @@
+"""What a run says if compression ruins it, or changes its defaults."""
+
+import json
+import warnings
+
+import jax.numpy as jnp
+import pytest
+from flax import linen
+
+import ddjax
+import ddjax.experiments
+from ddjax.mixing import Compressor
+from ddjax.mixing.compression import sign
+from ddjax.mixing.per_layer import per_layer
+
+SERVED = {"models": "linear", "devices": 8, "rounds": 60, "local_steps": 5, "host_devices": 1, "verbose": False}
+
+
+def list_warnings(**settings):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        run = ddjax.train(**settings)
+    return run, " ".join(str(item.message) for item in caught)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "fails"),
+    [
+        ({"algorithm": "fedavg", "mixing": "median", "compressor": "top_k:0.01"}, True),
+        ({"algorithm": "fedavg", "mixing": "median", "compressor": "top_k:0.01", "rounds": 2}, False),
+        ({"algorithm": "local", "dirichlet_alpha": 0.01}, False),
+    ],
+)
+def test_only_a_long_run_whose_ensemble_has_not_learned_is_called_failed(settings, fails):
+    run, text = list_warnings(**SERVED | settings)
+    assert run.summary["accuracy_mean"] < 0.4
+    assert ("failed to learn" in text) == fails
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("sketched")
+def test_an_extended_run_of_choco_says_that_its_step_changes_and_keeps_the_record(tmp_path):
+    settings = SERVED | {"algorithm": "choco", "compressor": "low_rank:1", "output_dir": tmp_path, "local_steps": 1}
+    settings["eval_every"] = 20
+    ddjax.train(**settings | {"rounds": 20}, checkpoint_every=20)
+    step = json.loads((tmp_path / "config.json").read_text("utf-8"))["picked"]["choco_step_size"]
+    _, text = list_warnings(**settings, resume=True)
+    config = json.loads((tmp_path / "config.json").read_text("utf-8"))
+    assert "step size of CHOCO" in text
+    assert config["replaced_defaults"] == [{"rounds": 20, "choco_step_size": step}]
+    assert config["picked"]["choco_step_size"] == pytest.approx(step - 5 / 20 + 5 / 60, abs=0.01)
+
+
+def test_a_compressor_that_only_sees_shapes_gets_no_larger_step():
+    signs = per_layer(Compressor(*sign()), "matrices")
+    settings = {"algorithm": "choco", "compressor": signs, "models": "linear", "topology": "complete", "devices": 8}
+    runs = [ddjax.experiments.build(**settings, rounds=rounds) for rounds in (20, 2000)]
+    assert len({run.simulation.hyperparameters["choco_step_size"] for run in runs}) == 1
+
+
+@pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
+def test_a_narrow_layer_does_not_overwrite_its_parameters(dtype):
+    model = linen.Sequential([lambda x: x.reshape(len(x), -1), linen.Dense(10, param_dtype=dtype)])
+    notes = ddjax.experiments.build(algorithm="fedavg", models=model, devices=2).facts["notes"]
+    assert notes
+    assert not any("overwrit" in note for note in notes)
