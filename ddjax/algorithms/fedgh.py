@@ -65,8 +65,8 @@ def fedgh(
     def step(state: State, net: ProtocolOperations) -> dict[str, Head]:
         heads = Heads(population, net.problem, "fedgh")
         train_participants(net, heads.population)
-        own = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
-        sent = upload_class_means(net, "prototype", own)
+        means = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
+        sent = upload_class_means(net, "prototype", means)
         schedule = population.batch_size, server_epochs, server_learning_rate
         head = class_means.fit_to_class_means(_head_loss, state.server, net._keys.reference, sent, *schedule)
         # A device that misses this round gets the head with the next round in which it takes part.

@@ -174,10 +174,10 @@ def _build_prototypes(
         net.devices = heads.write(net.devices, trained_heads)
         collected = train_participants(net, heads.population, term=term, arrays=received)
         if init_server:
-            own = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
+            means = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
         else:
-            own = class_means.to_class_means(*collected)
-        prototypes, params = combine(net._keys.reference, upload_class_means(net, "prototype", own), former, params)
+            means = class_means.to_class_means(*collected)
+        prototypes, params = combine(net._keys.reference, upload_class_means(net, "prototype", means), former, params)
         # Devices predict with the prototypes as the next round delivers them.
         present = prototypes.present
         (means,), _, _ = net._encode(prototypes.means[None], by_row=True)

@@ -43,10 +43,10 @@ def train_participants(
     return net._train(population, net._reached, term, arrays)
 
 
-def upload_class_means(net: ProtocolOperations, name: str, own: ClassMeans) -> ClassMeans:
+def upload_class_means(net: ProtocolOperations, name: str, local: ClassMeans) -> ClassMeans:
     """Send each of the devices' class means `[N, K, d]` as a message, and return them as the server receives them."""
-    (means,), _ = net.gather(own.means, mask=own.present, name=name)
-    return own._replace(means=means)
+    (means,), _ = net.gather(local.means, mask=local.present, name=name)
+    return local._replace(means=means)
 
 
 def download_class_means(net: ProtocolOperations, name: str, common: ClassMeans) -> ClassMeans:

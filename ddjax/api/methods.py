@@ -148,6 +148,7 @@ def consensus_rule(
     tracks_mean: bool = False,
     handles_unknown: bool = False,
     sends_probabilities: bool = False,
+    title: str = "",
 ) -> Any:
     """Turn a function `(s, net, …) → dict`, which computes one round of `distillation`, into a consensus rule.
 
@@ -174,6 +175,7 @@ def consensus_rule(
       sends_probabilities: whether every array that the rule sends is an estimate of soft decisions. If so, the arrays
         are compressed as those of the built-in rules, which need fewer bits, and attackers forge them directly.
         Otherwise, attackers falsify their predictions. With it, declare `tracks_mean` if the rule relies on the mean.
+      title: name in tables and figures; by default, the name of the function.
 
     Returns:
       A value for the setting `consensus`. It is also registered under the name of the function.
@@ -195,6 +197,7 @@ def consensus_rule(
         "tracks_mean": tracks_mean,
         "handles_unknown": handles_unknown,
         "sends_probabilities": sends_probabilities,
+        "title": title,
     }
     if function is None:
         return partial(consensus_rule, **attributes)

@@ -23,8 +23,8 @@ from ddjax.reports.curves import Curves, is_determined_by, list_differing, must_
 from ddjax.reports.labels import name_setting, setting_title, values_as_run
 from ddjax.reports.measures import report_measures
 from ddjax.reports.notes import describe_end, describe_hidden_causes
-from ddjax.reports.quantities import describe_column
-from ddjax.reports.read import TITLE, VERSION, ResultTable
+from ddjax.reports.quantities import describe_column, name_column
+from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
 from ddjax.reports.targets import LACKS_EVALUATIONS, find_relapses, lacks_evaluations
 from ddjax.reports.variables import find_variable, split_model_column
@@ -173,7 +173,9 @@ def compare_runs(
     if higher_is_better is not None:
         measured = measured._replace(sign=1 if higher_is_better else -1)
     quantity, target = measured.heading, measured.target
-    runs = curves.cells.filter([*sweep.names, TITLE]).assign(status=curves.cells["status"], value=measured.values)
+    runs = curves.cells.filter([*sweep.names, TITLE, RULE_TITLE]).assign(
+        status=curves.cells["status"], value=measured.values
+    )
     runs["lacking"] = (runs["status"] == "done") & ~runs.index.isin(measured.values.index)
     is_traffic = measured.column.startswith(("megabytes", "bytes_")) and measured.sign < 0
     runs["silent"] = is_traffic & (curves.cells["megabytes"] == 0)
@@ -262,7 +264,9 @@ def _measure_runs(sweep: ResultTable, metric: str, target: float | None) -> _Met
     if column not in available:
         raise unknown_name_error("metric", metric, {*costs, *available} - {"round", "own"})
     quantity = describe_column(sweep, column)
-    name = next((measure.label for measure in measures.values() if measure.column == column), column.replace("_", " "))
+    name = next(
+        (measure.label for measure in measures.values() if measure.column == column), name_column(sweep, column)
+    )
     name = name.removeprefix("mean ")
     heading = name[:1].upper() + name[1:]
     values = sweep.evaluations.drop_duplicates("cell", keep="last").set_index("cell")[column].dropna()

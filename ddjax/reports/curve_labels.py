@@ -5,13 +5,14 @@ from collections.abc import Mapping, Sequence
 
 import pandas as pd
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, is_immune
 from ddjax.experiments.options.device_counts import is_formula
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import select_fields
-from ddjax.experiments.options.titles import format_value, label_names_algorithm
+from ddjax.experiments.options.titles import algorithm_title, format_value, label_names_algorithm
 from ddjax.reports.labels import describe_absence, privacy_in_force
-from ddjax.reports.read import TITLE, VERSION, ResultTable
+from ddjax.reports.read import VERSION, ResultTable, find_rule_title, find_title
 from ddjax.reports.variables import MODEL
 
 # The flags with which a label begins, in this order and without their names.
@@ -29,8 +30,12 @@ def label_curves(first_runs: pd.DataFrame, names: Sequence[str]) -> list[dict[st
         basenames = {value: re.sub(r"[^:+]*/", "", value) if value in paths else value for value in first_runs[name]}
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)
-    stored = zip(first_runs["algorithm"], first_runs.get(TITLE, ()), strict=False)
-    titles = {name: title for name, title in stored if name and isinstance(title, str)}
+    titles = {name: find_title(first_runs, name) for name in first_runs["algorithm"] if name}
+    titles = {
+        name: title for name, title in titles.items() if title != algorithm_title(name) or name not in ALGORITHMS.own
+    }
+    if "consensus" in names:
+        first_runs["consensus"] = [find_rule_title(first_runs, rule) for rule in first_runs["consensus"]]
     if len({*titles.values()}) == len(titles):
         first_runs["algorithm"] = [titles.get(name, name) for name in first_runs["algorithm"]]
     parts = []

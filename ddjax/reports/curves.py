@@ -90,9 +90,20 @@ def list_differing(results: ResultTable, runs: pd.DataFrame) -> list[str]:
             continue
         values = {*runs[name]} - {""}
         is_set = len(values) == 1 and name in _FIELDS and values != {str(_FIELDS[name].default)}
-        if len(values) > 1 or (is_set and has_blank_value(runs, name).any()):
+        if _count_related_values(results, runs[name]) > 1 or (is_set and has_blank_value(runs, name).any()):
             names.append(name)
     return names
+
+
+def _count_related_values(results: ResultTable, values: pd.Series) -> int:
+    """Count the values of a setting; parameters of the user's different entries share nothing but their name."""
+    values = values[values != ""]
+    if values.name in _FIELDS or values.empty:
+        return values.nunique()
+    owners = [
+        results.records[run].owners.get(str(values.name), "") if run in results.records else "" for run in values.index
+    ]
+    return values.groupby(np.array(owners)).nunique().max()
 
 
 def _list_varying(results: ResultTable, runs: pd.DataFrame) -> list[str]:

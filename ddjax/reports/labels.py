@@ -13,7 +13,7 @@ from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title, value_title
 from ddjax.mixing import MIXERS
-from ddjax.reports.read import find_title
+from ddjax.reports.read import find_rule_title, find_title
 from ddjax.reports.variables import MODEL
 
 
@@ -35,6 +35,8 @@ def setting_title(runs: pd.DataFrame, name: str, value: str) -> str:
         return describe_absence(runs, name)
     if name == "algorithm":
         return find_title(runs, value)
+    if name == "consensus" and value:
+        return find_rule_title(runs, value)
     if name in (MODEL, LABEL) and value:
         return value
     has_legend_title = value and name.isidentifier()

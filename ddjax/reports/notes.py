@@ -1,15 +1,16 @@
 """Sentences that keep readers from ascribing a difference between runs to the wrong cause."""
 
 from collections.abc import Collection, Sequence
+from typing import Any
 
 import pandas as pd
 
 from ddjax.experiments.formatting.scores import find_direction
-from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, escapes_condition
+from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, TRAINING, escapes_condition, find_withheld
 from ddjax.experiments.options.distillation_weight import describe_weight_rule
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title
-from ddjax.phrases import format_count
+from ddjax.phrases import format_count, join_with_and
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_formula_flags
 from ddjax.reports.labels import name_setting, privacy_in_force, setting_title, short_title, values_as_run
 from ddjax.reports.measures import report_measures
@@ -25,6 +26,7 @@ def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Seq
     runs = results.cells.loc[runs.index]
     return [
         *_describe_conditions(results, runs, stated),
+        *_describe_withheld_training(results, runs),
         *_describe_differences(results, runs, stated),
         *_describe_mixed_seeds(results, runs),
         *_describe_formulas(results, runs, stated),
@@ -64,7 +66,19 @@ def _describe_conditions(results: ResultTable, runs: pd.DataFrame, stated: Seque
             and any(escapes_condition(algorithm, name, value) for value in values)
         ]
         if algorithms:
-            sentences.append(f"{', '.join(algorithms)} ran with {ABSENT[name]}.")
+            sentences.append(f"{join_with_and(algorithms)} ran with {ABSENT[name]}.")
+    return sentences
+
+
+def _describe_withheld_training(results: ResultTable, runs: pd.DataFrame) -> list[str]:
+    names = [name for name in results.names if name in TRAINING and name not in results.picked]
+    rows: Any = runs[["algorithm", *names]].drop_duplicates().to_dict("records")
+    sentences = []
+    for name, algorithms in find_withheld(rows, names).items():
+        value, *further = {*runs[name]} - {""}
+        setting = name_setting(name) if further else setting_title(runs, name, value)
+        titles = [find_title(runs, algorithm) for algorithm in algorithms]
+        sentences.append(f"The setting {setting} did not apply to {join_with_and(titles)}.")
     return sentences
 
 
@@ -74,7 +88,7 @@ def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequ
     if len(names) <= _MOST_DETAILED:
         pairs = zip(texts, (_list_values(runs, name, stated) for name in names), strict=True)
         texts = [text if len(listing) > _LONGEST_LISTING else f"{text} ({listing})" for text, listing in pairs]
-    return [f"The runs also differ in {', '.join(texts)}."] if names else []
+    return [f"The runs also differ in {join_with_and(texts)}."] if names else []
 
 
 def _describe_mixed_seeds(results: ResultTable, runs: pd.DataFrame) -> list[str]:
@@ -110,8 +124,8 @@ def _list_values(runs: pd.DataFrame, name: str, stated: Sequence[str]) -> str:
             ", ".join(setting_title(runs, cause, row[cause]) for cause in causes if row[cause])
             for row in members[causes].drop_duplicates().to_dict("records")
         ]
-        texts.append(f"{text} with {' and '.join(titles)}" if any(titles) else text)
-    return ("; " if len(causes) > 1 else ", ").join(texts)
+        texts.append(f"{text} for {join_with_and(titles)}" if any(titles) else text)
+    return ("; " if causes else ", ").join(texts)
 
 
 def _describe_weight_rules(runs: pd.DataFrame) -> list[str]:
@@ -124,14 +138,14 @@ def _describe_weight_rules(runs: pd.DataFrame) -> list[str]:
     for limited, members in runs.groupby(is_limited, sort=False):
         weights = [text.removesuffix(".0") for text in members["distillation_weight"].unique()]
         names = [find_title(runs, algorithm) for algorithm in members["algorithm"].unique()]
-        sentences.append(f"{', '.join(names)} used {describe_weight_rule(weights, bool(limited))}.")
+        sentences.append(f"{join_with_and(names)} used {describe_weight_rule(weights, bool(limited))}.")
     return sentences
 
 
 def _describe_seen_labels(results: ResultTable, runs: pd.DataFrame) -> list[str]:
     labelled = [name for name in runs.index if name in results.records and results.records[name].saw_labels]
     titles = [find_title(runs, algorithm) for algorithm in runs.loc[labelled, "algorithm"].unique()]
-    return [f"{', '.join(titles)} saw the labels of the reference set."] if titles else []
+    return [f"{join_with_and(titles)} saw the labels of the reference set."] if titles else []
 
 
 def describe_redrawn_data(results: ResultTable) -> list[str]:

@@ -36,6 +36,13 @@ class Quantity(NamedTuple):
     is_cost: bool = False
 
 
+def name_column(results: ResultTable, column: str) -> str:
+    """Return the name of a column in words; a count of messages says so if it leaves out a reference set."""
+    has_reference = any(size > 0 for size in results.cells.get("bytes_reference", ()))
+    is_partial = has_reference and column.startswith(("bytes_sent", "bytes_received", "bytes_link"))
+    return column.replace("_", " ") + (", without the reference set" if is_partial else "")
+
+
 def describe_column(results: ResultTable, column: str) -> Quantity:
     """Return the label and the usual scale of a measured column, which may also be a key of `report_measures`."""
     if results.titles:
@@ -53,6 +60,8 @@ def describe_column(results: ResultTable, column: str) -> Quantity:
     is_percent = is_percentage(name) and not (results.evaluations[column] > 1).any()
     is_fraction = is_percent or name.removesuffix("_mean") in ADDITIONAL_METRICS
     if not measure:
-        quantity = Quantity(column, column.replace("_", " "), column.startswith("bytes_"), "", is_percent, is_fraction)
+        quantity = Quantity(
+            column, name_column(results, column), column.startswith("bytes_"), "", is_percent, is_fraction
+        )
         return quantity._replace(phrase="the round") if column == "round" else quantity
     return Quantity(column, measure.label, bool(measure.logarithmic), measure.caption, is_percent, is_fraction)

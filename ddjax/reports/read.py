@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
+from ddjax.algorithms.registry import CONSENSUS
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores, metric_label
 from ddjax.experiments.options.conditions import PRIVACY, is_in_force
@@ -28,6 +29,7 @@ from ddjax.sweeps.statistics import total_traffic_bytes
 VERSION = "input_version"
 NUMBERS = "{} as run"  # name of a column with the values of a setting that some runs have as a formula
 TITLE = "algorithm title"  # name of a column with the stored titles of users' algorithms
+RULE_TITLE = "rule title"  # the same for users' consensus rules
 # Names of columns that exist only while the sources are joined, and that no user's column is likely to have.
 _SOURCE, _RUN, _INPUTS, _REVISION = "source of run", "name of run", "inputs of run", "revision of run"
 _ROUNDING = 1e-4  # relative difference up to which two results of one run count as equal
@@ -95,9 +97,22 @@ class ResultTable(NamedTuple):
 
 
 def find_title(runs: pd.DataFrame, algorithm: str) -> str:
-    """Return the title that the `runs` of an algorithm have stored, or else that of its registry entry."""
-    stored = runs.loc[runs["algorithm"] == algorithm, TITLE].dropna() if TITLE in runs else ()
-    return next(iter(stored), None) or algorithm_title(algorithm)
+    """Return the title that the `runs` of an algorithm have stored, or else that of its registry entry.
+
+    If all of them have one consensus rule of the user, the title names that rule.
+    """
+    members = runs[runs["algorithm"] == algorithm]
+    title = next(iter(members[TITLE].dropna() if TITLE in runs else ()), None) or algorithm_title(algorithm)
+    rules = {*members.get("consensus", ())}
+    if len(rules) != 1 or rules <= {"", *CONSENSUS.own}:
+        return title
+    rule = find_rule_title(members, rules.pop())
+    return rule if algorithm == "distillation" else f"{title}, {rule}"
+
+
+def find_rule_title(runs: pd.DataFrame, rule: str) -> str:
+    """Return the title that the `runs` of a consensus rule have stored, or else its name."""
+    return next(iter(runs.loc[runs["consensus"] == rule, RULE_TITLE].dropna() if RULE_TITLE in runs else ()), rule)
 
 
 def _tabulate_source(source: Source, settings: Sequence[str]) -> ResultTable:
@@ -209,12 +224,13 @@ def _join_final_values(runs: pd.DataFrame, evaluations: pd.DataFrame, metric: st
 
 
 def _join_run_records(runs: pd.DataFrame, records: Mapping[str, RunRecord]) -> pd.DataFrame:
-    """Add the columns `_INPUTS`, `_REVISION` and `RATE`."""
+    """Add the columns `_INPUTS`, `_REVISION`, `RULE_TITLE` and `RATE`."""
     # A failed run has no record, but all runs of a sweep read the same version of an input.
     common = {key: digest for record in records.values() for key, digest in record.inputs.items()}
     rows = [records.get(run) or RunRecord(0, common, {}) for run in runs.index]
     runs[_INPUTS] = pd.Series([row.inputs for row in rows], runs.index)
     runs[_REVISION] = [row.revision for row in rows]
+    runs[RULE_TITLE] = [row.rule_title or None for row in rows]
     runs[RATE] = np.array([row.automatic.get("learning_rate") for row in rows], float)
     return runs
 

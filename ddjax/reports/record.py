@@ -35,6 +35,8 @@ class RunRecord(NamedTuple):
       automatic: name → value, for the settings that ddjax chose, such as the size of the reference set.
       warnings: what the run warned of when it began, such as weak settings; they are recorded since 0.8.
       saw_labels: whether the algorithm got the labels of the reference set.
+      rule_title: the title of the user's consensus rule, if it has one.
+      owners: name → the entry to which it belongs, for the parameters of the user's entries.
     """
 
     revision: int
@@ -42,6 +44,8 @@ class RunRecord(NamedTuple):
     automatic: dict[str, Any]
     warnings: Sequence[str] = ()
     saw_labels: bool = False
+    rule_title: str = ""
+    owners: Mapping[str, str] = {}
 
 
 class SweepRecord(NamedTuple):
@@ -89,6 +93,8 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
             config.get("picked") or {},
             config.get("warnings", ()),
             config.get("data", {}).get("reference", {}).get("labels", False),
+            config.get("rule_title", ""),
+            config.get("parameter_owners", {}),
         )
         for name, config in configs.items()
     }

@@ -24,7 +24,7 @@ from ddjax.experiments.migration import sweeps as legacy
 from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.migration.presets import restore_presets
 from ddjax.experiments.options import resolution
-from ddjax.experiments.options.conditions import BINDING
+from ddjax.experiments.options.conditions import BINDING, find_withheld
 from ddjax.experiments.options.distillation_weight import (
     LIMIT_PRESET,
     describe_applied_weights,
@@ -40,7 +40,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.records import check_prng_options, read_prng_options
 from ddjax.experiments.storage.scalars import check_tensorboard
-from ddjax.phrases import format_count
+from ddjax.phrases import format_count, join_with_and
 from ddjax.sweeps import plan
 from ddjax.sweeps.cells import Stopped
 from ddjax.sweeps.checkpoints import CheckpointFolder
@@ -250,6 +250,8 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
         reporter.say(f"note: {IGNORED_NO_REFERENCE}")
     if unused:
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
+    for name, lacking in find_withheld([run.values for run in runs], names).items():
+        reporter.say(f"note: --{LISTED[name].flag} does not apply to {join_with_and(lacking)}")
     zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
     idle = (resolution.describe_idle_settings(run.settings, {*unused, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):

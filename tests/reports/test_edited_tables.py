@@ -149,7 +149,7 @@ def test_rows_that_differ_in_two_settings_name_both():
     report = ddjax.report(tables)
     assert report.table().index.tolist() == report.tables["results"]["curve"].tolist() == rows
     tables[1]["grid_label"] = "Ours"
-    assert "batch size (8 with D-SGD; 32 with D-SGD, Ours)" in caption(tables)
+    assert "batch size (8 for D-SGD; 32 for D-SGD, Ours)" in caption(tables)
 
 
 @pytest.mark.slow

@@ -251,7 +251,7 @@ def test_every_setting_in_which_runs_differ_is_named():
     table = ddjax.report(first, second).table()
     assert all(words in table.to_string() + table.attrs["caption"] for words in ("rounds", "examples per", "churn"))
     zipped = first.assign(examples_per_device=400 // first["devices"])
-    assert "examples per device (100 with N = 4, 50 with N = 8)" in ddjax.plot(zipped, x="devices").caption
+    assert "examples per device (100 for N = 4; 50 for N = 8)" in ddjax.plot(zipped, x="devices").caption
 
 
 def test_captions_say_which_rule_the_weight_had_and_that_data_are_redrawn():
@@ -446,5 +446,5 @@ def test_a_caption_only_names_a_setting_whose_values_would_fill_lines():
         table["learning_rate"] = table["algorithm"].map(len) / table["devices"]
         return ddjax.plot(table, x="devices", hue="algorithm").caption
 
-    assert "also differ in learning rate (1 with D-SGD" in caption([4, 8])
+    assert "also differ in learning rate (1 for D-SGD" in caption([4, 8])
     assert "also differ in learning rate." in caption([4, 8, 16, 32])

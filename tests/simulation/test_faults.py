@@ -105,7 +105,8 @@ def test_every_system_runs_with_every_fault_or_says_why_not(name):
             run(system, problem)
         return
     states, reports = run(system, problem)
-    assert bool(told) == bool(ALGORITHMS[name].sends)
+    is_protocol = ALGORITHMS[name].family == "different architectures"  # whose operations attack every message
+    assert bool(told) == bool(ALGORITHMS[name].sends or is_protocol)
     sizes = with_faults(system).message_bytes(problem)
     for t, (before, after, info) in enumerate(zip(states, states[1:], reports, strict=False)):
         absent = ~(np.asarray(before.on) & drawn(t, EVERY["participation"]))

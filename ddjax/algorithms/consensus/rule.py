@@ -39,6 +39,7 @@ class ConsensusRule(ConfiguredEntry):
     tracks_mean: bool = False
     handles_unknown: bool = False
     sends_probabilities: bool = False
+    title: str = ""
     check_step_size: Callable[[float, Mixer, Network], None] | None = None
     for_any_mixer: Callable | None = None
     follows_start: bool = False

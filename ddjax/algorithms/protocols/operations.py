@@ -330,7 +330,7 @@ def _count_bytes(x: PyTree) -> int:
 
 
 def _describe_arrays(x: PyTree) -> str:
-    first, *others = leaves = jax.tree.leaves(x)
-    if others:
+    leaves = jax.tree.leaves(x)
+    if len(leaves) > 1:
         return f"{len(leaves)} arrays with {sum(math.prod(leaf.shape[1:]) for leaf in leaves):,} numbers"
-    return f"{first.dtype} array {[*first.shape[1:]]}"
+    return f"{leaves[0].dtype} array {[*leaves[0].shape[1:]]}"

@@ -23,9 +23,12 @@ _ADDED_AFTER_294D11F4 = {
     "max_length",
     "image_size",
     "reference_bits",
+    "server_model",
 }
 # Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
-_READERS_GAINED = {
+# FedMD and its like have gained the compressor in 0.12.
+_GAINED = {
+    "compressor",
     "sample_rate",
     "target_column",
     "ignore_columns",
@@ -177,7 +180,7 @@ def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
     planned: Mapping[str, Any] = run.values
     keys = {*stored, *planned} - {*ANNOTATIONS, "target_accuracy"}
     differing = {key for key in keys if not _is_same_value(stored.get(key), planned.get(key))}
-    new_keys = {key for key in differing if key not in stored or (key in _READERS_GAINED and stored[key] is None)}
+    new_keys = {key for key in differing if key not in stored or (key in _GAINED and stored[key] is None)}
     if not new_keys:  # which saves the slow listing of the run's fields
         return differing
     fields = run.fields

@@ -1,5 +1,6 @@
 """Experimental conditions, such as privacy, attacks and lost messages, which not every algorithm can apply."""
 
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from ddjax.errors import InputError
@@ -10,6 +11,7 @@ from ddjax.mixing import ATTACKS, MIXERS
 PRIVACY = select_fields(lambda field: field.privacy_level)
 BINDING = select_fields(lambda field: field.is_binding).keys()
 ABSENT = select_fields(lambda field: field.absence)
+TRAINING = select_fields(lambda field: field.section == "Local training" and not field.absence).keys()
 _FIELDS = builtin_fields(Settings)
 
 
@@ -48,6 +50,28 @@ def escapes_condition(algorithm: str, name: str, value: Any) -> bool:
     if name == "mixing" and not _may_be_robust(str(value)):
         return False
     return name in ABSENT and is_in_force(name, value) and not is_immune(algorithm, name, value)
+
+
+def find_withheld(runs: Sequence[Mapping[str, Any]], names: Collection[str]) -> dict[str, list[str]]:
+    """Return setting → the algorithms that lack it although other runs have it, where that changes a comparison.
+
+    This holds for conditions, and for the settings of `TRAINING`. `None` or an empty text marks an unused setting.
+    """
+    withheld = {}
+    for name in filter({*ABSENT, *TRAINING}.__contains__, names):
+        having = [run for run in runs if run.get(name) not in (None, "")]
+        values = {str(run[name]) for run in having} - {str(_FIELDS[name].default)}
+        alternative = _FIELDS[name].excludes
+        users = having + [run for run in runs if run.get(alternative) not in (None, "", 0, "0")]
+        lacking = dict.fromkeys(run["algorithm"] for run in runs)
+        for run in users:
+            lacking.pop(run["algorithm"], None)
+        withheld[name] = [
+            algorithm
+            for algorithm in lacking
+            if any(name in TRAINING or escapes_condition(algorithm, name, value) for value in values)
+        ]
+    return {name: algorithms for name, algorithms in withheld.items() if algorithms}
 
 
 def _may_be_robust(mixing: str) -> bool:

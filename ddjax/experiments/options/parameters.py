@@ -187,9 +187,9 @@ def list_shipped_fields(settings: type) -> dict[str, Field]:
     }
 
 
-def describe_undeclared_argument(name: str, given: Any = None) -> str:
-    """Say how to make an argument of the `given` or of a registered algorithm a setting; empty if none has it."""
-    for entry in [given] if isinstance(given, ConfiguredEntry) else ALGORITHMS.additions():
+def describe_undeclared_argument(name: str, algorithm: Any = None) -> str:
+    """Say how to make an argument of this `algorithm` or of a registered one a setting; empty if none has it."""
+    for entry in [algorithm] if isinstance(algorithm, ConfiguredEntry) else ALGORITHMS.additions():
         if name in read_own_signature(entry.build).parameters and name not in entry.settings:
             return f'declare it in the entry of {entry.name}, as in parameters={{"{name}": Parameter("Its help.")}}'
     return ""

@@ -22,6 +22,7 @@ _DATASETS = {
     "fashion_mnist": "Fashion-MNIST",
     "tiny_imagenet": "Tiny-ImageNet",
 }
+_OPTIMIZERS = {name.lower(): name for name in ("SGD", "Adam", "AdamW", "Adagrad", "RMSProp", "Yogi", "Lion")}
 _SYMBOLS = select_fields(lambda field: field.symbol)
 _REGISTRIES = {name: field.registry for name, field in builtin_fields(Settings).items() if field.registry}
 _ZERO_MEANS = select_fields(lambda field: field.zero_means)
@@ -99,7 +100,7 @@ def value_title(name: str, value: str, flag: str = "") -> str:
         return _DATASETS.get(stem, stem)
     if name in SELF_EXPLANATORY and value:
         return value
-    value = format_value(name, value)
+    value = _OPTIMIZERS.get(value, value) if name.endswith("optimizer") else format_value(name, value)
     return f"{_SYMBOLS.get(name, (flag or name).replace('_', ' '))} = {value.removesuffix('.0') or 'none'}"
 
 

@@ -12,6 +12,7 @@ import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.consensus.rule import ConsensusRule
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError
@@ -27,6 +28,7 @@ from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS, enabled_measurements
 from ddjax.experiments.options.objects import object_digests, record_identities
+from ddjax.experiments.options.parameters import list_selected_entries
 from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings, get_conventions
 from ddjax.experiments.options.titles import algorithm_title
@@ -57,6 +59,7 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
     return {
         "flags": settings.values(),
         **({"title": title} if title not in ("", settings.algorithm) else {}),  # a report never imports the user's code
+        **_describe_own_entries(settings),
         "picked": automatic_settings(experiment),
         **({"warnings": warnings} if (warnings := [*describe_weaknesses(experiment)]) else {}),
         **({"convolution": convolution} if (convolution := _find_convolution(experiment)) else {}),
@@ -69,6 +72,14 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         **record_conventions(get_conventions(settings)),
         **describe_environment(),
     }
+
+
+def _describe_own_entries(settings: Settings) -> dict[str, Any]:
+    """Return the title of a user's consensus rule, and the entry to which each of the user's parameters belongs."""
+    entries = [entry for entry, registry in list_selected_entries(vars(settings)) if entry.name not in registry.own]
+    owners = {name: entry.name for entry in entries for name in entry.declared}
+    titles = [entry.title for entry in entries if isinstance(entry, ConsensusRule) and entry.title]
+    return ({"parameter_owners": owners} if owners else {}) | ({"rule_title": titles[0]} if titles else {})
 
 
 def _abbreviate_names(names: list[str]) -> list[str]:
