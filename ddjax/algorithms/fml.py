@@ -46,7 +46,9 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
     check_number("mutual_weight", mutual_weight, 0, 1)
     proxy, size = population.groups[0].learner.proxy, population.size
     if proxy is None or any(group.learner.proxy is not proxy for group in population.groups):
-        raise InputError("fml needs the same proxy on all devices, so it does not work with feature views")
+        raise InputError(
+            "fml needs the same proxy on all devices, so it does not work with feature views or several encoders"
+        )
     require_classification(proxy.task, "fml")
 
     def imitate(seen: Activations, arrays: None) -> jax.Array:

@@ -1,9 +1,10 @@
-"""Compute features of texts, images or audio with a pretrained model, and save them as a dataset.
+"""Compute features of texts, images or audio with pretrained models, and save them as a dataset.
 
-ddjax features MODEL DATA --output=FILE.npz
+ddjax features MODEL [MODEL …] DATA --output=FILE.npz
 """
 
 import dataclasses
+import gc
 import json
 import shlex
 import sys
@@ -23,6 +24,7 @@ from ddjax.data.preprocessing.pretrained import (
     RawExamples,
     compute_features,
     iterate_batches,
+    measure_raw_bytes,
     raw_examples,
 )
 from ddjax.data.preprocessing.transform import describe_unscaled
@@ -70,15 +72,17 @@ def _run_features(command_line: CommandLine) -> None:
     """Compute features, and write them as a dataset."""
     settings = command_line.take(FeatureSettings)
     arguments = command_line.arguments
-    if len(arguments) != 2:
-        raise InputError(f"usage: {command_invocation('features')} MODEL DATA --output=FILE.npz")
-    model, source = arguments
+    if len(arguments) < 2:
+        raise InputError(f"usage: {command_invocation('features')} MODEL [MODEL ...] DATA --output=FILE.npz")
+    *models, source = arguments
+    if len({*models}) < len(models):
+        raise InputError(f"the model {max(models, key=models.count)!r} is named twice")
     output = Path(settings.output).expanduser()
     if output.suffix != ".npz" or output.exists():
         raise InputError(f"--output={output} {'exists' if output.exists() else 'must end in .npz'}; name a new file")
     options = {name: command_line.values[name] for name in _READING}
     dataset = data.load_dataset(
-        source, owner_key=settings.owner_key, streamed=True, paths=is_pretrained(model), **options
+        source, owner_key=settings.owner_key, streamed=True, paths=all(map(is_pretrained, models)), **options
     )
     examples = raw_examples(dataset)
     _print_dataset(source, dataset, examples)
@@ -87,18 +91,20 @@ def _run_features(command_line: CommandLine) -> None:
         errors_with_filename(output),
         temporary.open("wb") as file,
     ):  # opened first, so that an unwritable output fails before the computation
-        compute, origin = _load_model(model, examples, dataset)
-        progress = _Progress(len(examples.train) + len(examples.test))
-        x_train, x_test = (
-            compute_features(compute, examples.kind, examples.scale, part, progress.add)
-            for part in (examples.train, examples.test)
-        )
-        progress.close()
+        for model in models[1:]:  # a mistake must not show only after the work on the earlier models
+            _try_model(model, examples, dataset)
+        trains, tests, origins = zip(*(_apply_model(model, examples, dataset) for model in models), strict=True)
+        x_train, x_test = np.hstack(trains), np.hstack(tests)
         y_train, y_test = (_labels_to_names(dataset.classes, y) for y in (dataset.y_train, dataset.y_test))
         reading = {name: value for name, value in options.items() if value and name not in ("seed", "task")}
         raw = describe_unscaled(dataset)
         include = include_digests(settings.include)
-        extractor = FeatureExtractor(model, examples.kind, examples.scale, raw, reading, origin, include)
+        extractor = FeatureExtractor(models[0], examples.kind, examples.scale, raw, reading, origins[0], include)
+        extractor = extractor._replace(
+            further=[*zip(models, origins, strict=True)][1:],
+            widths=[part.shape[1] for part in trains],
+            raw_bytes=measure_raw_bytes(examples.kind, examples.train),
+        )
         optional: dict[str, Any] = {"feature_extractor": json.dumps(extractor._asdict())}
         if dataset.owner is not None:
             optional["owner"] = _labels_to_names(dataset.owners, dataset.owner)
@@ -120,8 +126,29 @@ def _print_dataset(source: str, dataset: data.Dataset, examples: RawExamples) ->
     sys.stdout.flush()
 
 
+def _try_model(model: str, examples: RawExamples, dataset: data.Dataset) -> None:
+    """Load a model, and apply it to one batch."""
+    gc.collect()
+    compute, _ = _load_model(model, examples, dataset, say=lambda text: None)
+    _, batch = next(iterate_batches(examples.train, examples.kind))
+    compute(examples.read(batch))
+
+
+def _apply_model(model: str, examples: RawExamples, dataset: data.Dataset) -> tuple[np.ndarray, np.ndarray, Any]:
+    """Return the features of the training and the test examples, and the origin of the model, which is then freed."""
+    gc.collect()  # the previous model has reference cycles
+    compute, origin = _load_model(model, examples, dataset, say=print)
+    progress = _Progress(len(examples.train) + len(examples.test), model)
+    x_train, x_test = (
+        compute_features(compute, examples.kind, examples.scale, part, progress.add)
+        for part in (examples.train, examples.test)
+    )
+    progress.close()
+    return x_train, x_test, origin
+
+
 def _load_model(
-    model: str, examples: RawExamples, dataset: data.Dataset
+    model: str, examples: RawExamples, dataset: data.Dataset, say: Callable[[str], None]
 ) -> tuple[Callable[[Sequence[Any]], np.ndarray], Sequence[Any]]:
     """Load a model; return a function that maps `B` examples to features `[B, D]`, and the model's origin.
 
@@ -131,11 +158,11 @@ def _load_model(
         return module_features(model, examples.kind, dataset.x_train.shape[1:], dataset.outputs), ()
     pretrained = Pretrained(model, examples.kind)
     if pretrained.prefix:
-        print(f"note: each text gets the prefix {pretrained.prefix!r}, which the model asks for")
+        say(f"note: each text gets the prefix {pretrained.prefix!r}, which {model} asks for")
     if examples.kind == "texts":
         batches = (batch for part in (examples.train, examples.test) for _, batch in iterate_batches(part, "texts"))
         if count := sum(map(pretrained.count_truncated, batches)):
-            print(f"note: the model reads {pretrained.longest:,} tokens, which cuts {format_count(count, 'text')}")
+            say(f"note: {model} reads {pretrained.longest:,} tokens, which cuts {format_count(count, 'text')}")
     return lambda batch: pretrained.features(batch, examples.sample_rate), pretrained.origin[:4]
 
 
@@ -153,8 +180,9 @@ def _labels_to_names(names: Sequence[str], numbers: np.ndarray) -> np.ndarray:
 class _Progress:
     """Progress on stderr: a bar in a terminal, otherwise a line every ten seconds."""
 
-    def __init__(self, total: int):
-        self._bar = tqdm(total=total, unit=" examples", disable=not sys.stderr.isatty(), dynamic_ncols=True)
+    def __init__(self, total: int, model: str):
+        self._model = model
+        self._bar = tqdm(desc=model, total=total, unit=" examples", disable=not sys.stderr.isatty(), dynamic_ncols=True)
         self._total = total
         self._count = 0
         self._start = time.monotonic()
@@ -168,7 +196,8 @@ class _Progress:
         if self._bar.disable and moment - self._said > _SAY_EVERY:
             self._said = moment
             remaining = (moment - self._start) * (self._total / self._count - 1)
-            print(f"{self._count:,}/{self._total:,} examples, about {format_duration(remaining)} left", file=sys.stderr)
+            counts = f"{self._count:,}/{self._total:,} examples"
+            print(f"{self._model}: {counts}, about {format_duration(remaining)} left", file=sys.stderr)
 
     def close(self) -> None:
         """Close the progress bar, and leave its last state on the screen."""
@@ -180,10 +209,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     summary = (
         "Compute features with a pretrained model, as a dataset on which devices train small models:\n\n"
         f"  {command_invocation('features')} facebook/dinov2-small cifar10.npz --output=features.npz\n\n"
-        "MODEL is a model on the Hugging Face Hub, a folder with such a model, or a PyTorch model from --include."
+        "MODEL is a model on the Hugging Face Hub, a folder with such a model, or a PyTorch model from --include. "
+        "With several models, a run divides its devices among them."
     )
     flags = setting_fields(FeatureSettings) | _READING
-    return run_with_flags(_run_features, flags, summary, argv, arguments="MODEL DATA", hint="nothing was written")
+    return run_with_flags(
+        _run_features, flags, summary, argv, arguments="MODEL [MODEL ...] DATA", hint="nothing was written"
+    )
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.rows import locate_rows
+from ddjax.errors import InputError
 from ddjax.phrases import format_count
 from ddjax.types import Problem
 
@@ -95,7 +96,7 @@ class ReferenceSet(TypedDict):
     """Metadata of the reference set: its source, how many of its examples each device holds, and its size in bytes.
 
     `mismatches` are warnings that its inputs seem to have another scale than the private ones. `bits` is present if
-    its numbers are rounded.
+    its numbers are rounded, and `is_raw` if some devices receive raw examples instead of their features.
     """
 
     source: str
@@ -105,6 +106,7 @@ class ReferenceSet(TypedDict):
     bytes_to_distribute: int
     mismatches: NotRequired[list[str]]
     bits: NotRequired[int]
+    is_raw: NotRequired[bool]
 
 
 class Owners(TypedDict):
@@ -308,6 +310,23 @@ def _describe_reference(dataset: Dataset, problem: Problem, source: str) -> Refe
         "bytes_per_device": count * (problem.reference.nbytes // size + label),
         "bytes_to_distribute": problem.network.devices * count * sent,
     }
+
+
+def recount_reference(record: ReferenceSet, problem: Problem, shares: np.ndarray, raw_bytes: float) -> ReferenceSet:
+    """Let each device pay for its share `[N]` of the reference set's columns, or for raw examples if they are smaller.
+
+    Raises:
+      InputError: the set was rounded, but raw examples are smaller all the same.
+    """
+    labels = problem.reference_labels
+    label_bytes = 0 if labels is None else record["known"] * labels.nbytes // len(labels)
+    features = shares * (record["bytes_to_distribute"] / len(shares) - label_bytes)
+    sent = np.minimum(features, record["known"] * raw_bytes or np.inf)
+    is_raw = bool((sent < features).any())
+    if is_raw and "bits" in record:
+        raise InputError(f"--reference_bits saves nothing, because a raw example has {raw_bytes:,.0f} bytes")
+    record = record | {"bytes_to_distribute": round(sent.sum()) + len(shares) * label_bytes}
+    return record | {"is_raw": True} if is_raw else record
 
 
 def collect_notes(

@@ -181,12 +181,13 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
             if has_names or not (tabular or "names" in fitted.inputs):
                 if adapts and isinstance(examples, Examples):
                     examples = examples._replace(x=_convert_bytes(examples.x, dataset))
-                x, notes, _, missing = fitted.encode(
-                    examples.without_empty_rows() if isinstance(examples, Table) else examples, options
-                )
+                examples = examples.without_empty_rows() if isinstance(examples, Table) else examples
+                x, notes, _, missing = fitted.encode(examples, options)
                 masks = (missing, missing[:0]) if missing is not None and missing.any() else None
                 x = x.astype(dataset.x_train.dtype, copy=False)
-                return unlabeled_dataset(x, columns=dataset.columns, notes=notes, missing=masks)
+                size = fitted.measure_raw(examples, options)
+                source = {"feature_extractor": {"raw_bytes": size}} if size else {}
+                return unlabeled_dataset(x, columns=dataset.columns, notes=notes, missing=masks, source=source)
     shape = dataset.x_train.shape[1:]
     attributes["image_shape"] = shape if len(shape) > 1 else ()
     reference = load_dataset(spec, **attributes, unlabeled=True)

@@ -17,6 +17,7 @@ from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
 from ddjax.data.partitioning.partitions import describe_partition
+from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.deprecated.calls import FEDMD
 from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
@@ -41,6 +42,7 @@ from ddjax.experiments.options.resolution import (
     select_entry,
     unused_settings,
 )
+from ddjax.experiments.options.settings import get_conventions
 from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
 from ddjax.learning.layers import mark_last_layer
@@ -62,7 +64,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     """
     settings = experiment.settings
     sizes = experiment.population.parameter_counts()
-    names = group_labels(settings)
+    names = group_labels(settings, experiment.facts)
     devices = ", ".join(
         f"{group.size} × {name} ({count:,} parameters)"
         for group, name, count in zip(experiment.population.groups, names, sizes, strict=True)
@@ -184,7 +186,9 @@ def _describe_outputs(experiment: Experiment) -> Iterator[str]:
     """Name the parameters of each model's head if the algorithm uses it, and say if a model returns probabilities."""
     (entry, settings, _), problem = experiment.resolved, experiment.problem
     experiment.population.outputs_count(problem)  # calls each model
-    for name, group in dict(zip(group_labels(settings), experiment.population.groups, strict=True)).items():
+    for name, group in dict(
+        zip(group_labels(settings, experiment.facts), experiment.population.groups, strict=True)
+    ).items():
         if "head" in entry.traits:
             marked = by_name(mark_last_layer(group.learner, problem, settings.head))
             yield f"head       {name}: {join_names([key for key in marked if marked[key]], 12)}"
@@ -256,7 +260,7 @@ def _describe_execution(experiment: Experiment) -> str:
     settings, simulation = experiment.settings, experiment.simulation
     training = count_training_devices(experiment.resolved)
     models = []
-    for spec, group in zip(device_groups(settings), experiment.population.groups, strict=True):
+    for spec, group in zip(device_groups(settings, experiment.facts), experiment.population.groups, strict=True):
         with jax.set_mesh(simulation.mesh):
             chunk = find_training_chunk(experiment.population, group)
         strategy = execution_strategies.model_strategy(
@@ -299,7 +303,9 @@ def data_lines(experiment: Experiment) -> list[str]:
     reference = metadata["reference"]
     extent = "" if reference["known"] == examples["reference"] else f", {reference['known']:,} known to each device"
     extent += ", with labels, which the algorithm sees" if reference["labels"] else ""
-    sizes = _describe_reference_bytes(metadata, experiment.settings.devices)
+    has_views = experiment.settings.feature_views > 1 or bool(list_encoders(metadata["inputs"]))
+    charges_views = has_views and get_conventions(experiment.settings).charges_views
+    sizes = _describe_reference_bytes(metadata, experiment.settings.devices, charges_views)
     lines.append(
         f"reference  from {reference['source']}{extent}: {sizes}"
         if examples["reference"]
@@ -334,13 +340,17 @@ def data_lines(experiment: Experiment) -> list[str]:
     ]
 
 
-def _describe_reference_bytes(metadata: Metadata, devices: int) -> str:
+def _describe_reference_bytes(metadata: Metadata, devices: int, has_views: bool) -> str:
     """Say how large the reference set is in memory and in transit, and why these sizes differ."""
     held = metadata["reference"]["bytes_per_device"]
     sent = metadata["reference"]["bytes_to_distribute"]
     text = f"{format_bytes(held)} on each device, {format_bytes(sent)} to distribute"
     if bits := metadata["reference"].get("bits"):
         text += f" ({devices:,} × {format_bytes(sent // devices)}, with {format_count(bits, 'bit')} per number)"
+    elif metadata["reference"].get("is_raw"):
+        text += " as raw examples"
+    elif has_views:
+        text += ", because a device gets only its own columns"
     elif 0 < sent < devices * held:
         dtype = metadata["inputs"]["dtype"]
         text += f" ({devices:,} × {format_bytes(sent // devices)}, because it is sent as unprocessed {dtype})"
@@ -440,6 +450,8 @@ def _describe_views(metadata: Metadata, views: int) -> list[str]:
         if column["kind"] == "number":
             names.append(column["name"])
         names += [f"{column['name']}={text}" for text in column["categories"]]
+    if encoders := list_encoders(metadata["inputs"]):
+        return ["encoders   " + ", ".join(f"{name} ({width:,} features)" for name, width in encoders.items())]
     lines = []
     for view in range(views if views > 1 else 0):
         begin, end = view_range(shape, view, views)
@@ -500,7 +512,9 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     settings = experiment.settings
     task = TASKS[last.metric]
     scores = {last.metric: drop_nan(last.score)}
-    scores |= {f"  {name}": values for name, values in records.scores_by_model(settings, last.score).items()}
+    scores |= {
+        f"  {name}": values for name, values in records.scores_by_model(settings, last.score, experiment.facts).items()
+    }
     further = {
         ADDITIONAL_METRICS[name][1]: drop_nan(score)
         for name, score in last.further_scores.items()

@@ -251,7 +251,7 @@ class Run:
         run.snapshot, run.evaluation = snapshot, evaluation
         if evaluation is not self._recorded:
             self._recorded = evaluation
-            row = records.metrics_row(run.experiment.settings, evaluation, self._reference)
+            row = records.metrics_row(run.experiment.settings, evaluation, self._reference, run.experiment.facts)
             run.rows.append(dict(row))
             is_last = int(snapshot.state.round) >= run.experiment.settings.rounds
             self.trained = self.notify("on_evaluation") or is_last
@@ -305,7 +305,9 @@ class Run:
             self.notify("on_training_end")
             with waiting_for(f"measuring {', '.join(pending)}"):
                 run.evaluation = run.experiment.measure(run.snapshot.state, run.evaluation)
-            run.rows[-1] = records.metrics_row(settings, run.evaluation, self._reference) | self._added
+            run.rows[-1] = (
+                records.metrics_row(settings, run.evaluation, self._reference, run.experiment.facts) | self._added
+            )
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
             self.notify("on_end")
         except (Exception, KeyboardInterrupt):

@@ -639,7 +639,7 @@ def single_group(population: Population, algorithm: str) -> Group:
     """
     if len(population.groups) > 1:
         raise InputError(
-            f"{algorithm} shares parameters, so all devices need the same architecture, but there are "
+            f"{algorithm} shares parameters, so all devices need the same architecture and encoder, but there are "
             f"{len(population.groups)} groups; give one model, or use distillation, which shares soft decisions, "
             "or another algorithm for different architectures (see --help=algorithm)"
         )

@@ -91,7 +91,7 @@ def build_model(
     activation: str = "gelu",
     convolution: str = "",
     tokens: bool = False,
-    view: tuple[int, int] = (0, 1),
+    view: tuple[int, ...] = (0, 1),
     adapters: str = "",
     next_token: bool = False,
 ) -> Callable[[nnx.Rngs], nnx.Module]:
@@ -134,7 +134,7 @@ def build_constructor(
     activation: str = "gelu",
     convolution: str = "",
     tokens: bool = False,
-    view: tuple[int, int] = (0, 1),
+    view: tuple[int, ...] = (0, 1),
     adapters: str = "",
     next_token: bool = False,
     interface: Interface | None = None,

@@ -158,7 +158,7 @@ def promote_to_settings(results: ResultTable, names: Iterable[str]) -> ResultTab
 def split_model_column(results: ResultTable, column: str) -> tuple[str, str]:
     """Split `accuracy_mean_mlp` into `accuracy_mean` and `mlp`, if that is a model of the runs."""
     score, _, model = column.partition("_mean_")
-    pattern = rf"(^|[+,]){re.escape(model.partition(' (view')[0])}($|[+,:])"
+    pattern = rf"(^|[+,]){re.escape(model.partition(' (')[0])}($|[+,:])"
     is_model = model and any(re.search(pattern, text) for text in {*results.cells.get("models", ())})
     return (f"{score}_mean", model) if is_model else (column, "")
 

@@ -108,3 +108,12 @@ def own_method(s, net, eta, {name}=0.5):
         assert getattr(Settings(**{name: 0.25}), name) == 0.25
     finally:
         ADDED_SETTINGS.pop(name, None)
+
+
+@pytest.mark.parametrize("bits", [0, 4])
+def test_a_device_pays_only_for_the_columns_that_it_sees(bits):
+    def count(views):
+        settings = TINY | {"dataset": (TABLE, LABELS), "reference_bits": bits, "feature_views": views}
+        return build(**settings).facts["reference"]["bytes_to_distribute"]
+
+    assert count(2) == pytest.approx(count(1) / 2, abs=0.5)

@@ -1,5 +1,7 @@
 """Extraction of features from raw texts, images and audio with a pretrained model."""
 
+import io
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
@@ -97,6 +99,9 @@ class FeatureExtractor(NamedTuple):
       options: values of `ReadOptions` with which the raw examples were read.
       origin: fields of the `Origin` of a pretrained model; empty for a model from `--include`.
       include: names and digests of the Python files that were passed with `--include`.
+      further: name and origin of each further model, whose features follow those of `model`.
+      widths: number of features of each model.
+      raw_bytes: mean size of a raw example; 0 in the files of versions before 0.12.
     """
 
     model: str
@@ -106,6 +111,14 @@ class FeatureExtractor(NamedTuple):
     options: Mapping[str, Any]
     origin: Sequence[Any] = ()
     include: str = ""
+    further: Sequence[Sequence[Any]] = ()
+    widths: Sequence[int] = ()
+    raw_bytes: float = 0
+
+    def split(self) -> list["FeatureExtractor"]:
+        """Return an extractor for each of the models."""
+        models = (self.model, self.origin), *self.further
+        return [self._replace(model=model, origin=origin, further=()) for model, origin in models]
 
     def load_model(self) -> Callable[[Sequence[Any]], np.ndarray]:
         """Return a function that computes the features `[B, D]` of `B` raw examples.
@@ -125,6 +138,31 @@ class FeatureExtractor(NamedTuple):
         place, revision, digests, prefix = self.origin
         pretrained = _load_pinned(self.model, self.kind, Origin(place, revision, tuple(map(tuple, digests)), prefix))
         return lambda batch: pretrained.features(batch, inputs.get("sample_rate", 0))
+
+
+def list_encoders(inputs: Mapping[str, Any]) -> dict[str, int]:
+    """Return short name → number of features, if the inputs with this description stem from several models."""
+    record = inputs.get("feature_extractor", {})
+    if not record.get("further"):
+        return {}
+    models = [record["model"], *(model for model, _ in record["further"])]
+    names = [os.path.basename(os.path.normpath(model)) for model in models]
+    if sum(record["widths"]) != inputs["shape"][-1]:
+        raise InputError("the columns do not match the array feature_extractor; compute the features again")
+    return dict(zip(names if len({*names}) == len(names) else models, record["widths"], strict=True))
+
+
+def measure_raw_bytes(kind: str, x: Any) -> float:
+    """Return the mean size of raw examples: of texts in UTF-8, of files as stored, and of audio without its padding."""
+
+    def measure(example: Any) -> int:
+        if kind == "texts":
+            return len(example if isinstance(example, bytes) else example.encode(errors="replace"))
+        if isinstance(example, np.ndarray):
+            return (np.trim_zeros(example, "b") if kind == "sounds" else example).nbytes
+        return example.getbuffer().nbytes if isinstance(example, io.BytesIO) else os.path.getsize(example)
+
+    return float(np.mean([measure(example) for _, batch in iterate_batches(x, kind) for example in batch]))
 
 
 @lru_cache(maxsize=1)

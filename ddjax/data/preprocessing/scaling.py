@@ -139,6 +139,8 @@ def choose_input_scaling(dataset: Dataset) -> str:
     x: Any = dataset.x_train
     if "signals" in dataset.source:
         return "channels"
+    if dataset.source.get("feature_extractor", {}).get("further"):  # encoders have different scales
+        return "columns"
     if dataset.columns or x.dtype.kind in "iu" or (not dataset.scaled and _is_badly_scaled(x)):
         return "columns" if x.ndim == 2 else "whole"
     return "none"

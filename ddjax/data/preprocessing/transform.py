@@ -18,7 +18,7 @@ from ddjax.data.preprocessing.audio import log_mel_as_trained, pad_audio
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.missing import fill_missing
 from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
-from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features
+from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features, measure_raw_bytes
 from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.preprocessing.sentinels import sentinel_notes
@@ -367,9 +367,9 @@ class Preprocessing(NamedTuple):
 
         raw = self.raw
         kind = extractor.kind
-        if kind in ("token ids", "rows of numbers") or (
-            kind == "images" and ("resized" in raw.inputs or not extractor.origin)
-        ):
+        encoders = extractor.split()
+        takes_any_size = "resized" not in raw.inputs and all(encoder.origin for encoder in encoders)
+        if kind in ("token ids", "rows of numbers") or (kind == "images" and not takes_any_size):
             x, notes, used, _ = raw.encode(examples, options)
         else:  # a pretrained model takes images of any size
             arrays, used = raw._select_arrays(examples, options)
@@ -389,8 +389,19 @@ class Preprocessing(NamedTuple):
                 x = decode_utf8(x, arrays.path).tolist()
             elif channels_first(x.shape):
                 x = np.moveaxis(x, 1, -1)
-        with tqdm(total=len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
-            return Encoded(compute_features(extractor.load_model(), kind, extractor.scale, x, bar.update), notes, used)
+        with tqdm(total=len(encoders) * len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
+            parts = [compute_features(encoder.load_model(), kind, encoder.scale, x, bar.update) for encoder in encoders]
+        return Encoded(np.hstack(parts), notes, used)
+
+    def measure_raw(self, examples: Examples | Table, options: ReadOptions) -> float:
+        """Return the mean size in bytes of the raw examples from which `encode` gets features; 0 if it is unknown."""
+        if not (self.extractor and self.extractor.raw_bytes):
+            return 0
+        if isinstance(examples, Examples) and self._are_features(examples):
+            return examples.source.get("feature_extractor", {}).get("raw_bytes", 0)
+        if self.extractor.kind in ("token ids", "rows of numbers"):
+            return self.extractor.raw_bytes
+        return measure_raw_bytes(self.extractor.kind, self.raw._select_arrays(examples, options)[0].x)
 
     def compare_scales(self, x: np.ndarray) -> tuple[str, ...]:
         """Return a warning if unscaled inputs `x` `[M, …]` seem to have other units than the training inputs."""

@@ -30,7 +30,12 @@ Mean = Callable[[jax.Array], jax.Array]
 
 
 def score_new_devices(
-    resolved: ResolvedSettings, simulation: Simulation, population: Population, state: Any, steps: int
+    resolved: ResolvedSettings,
+    simulation: Simulation,
+    population: Population,
+    state: Any,
+    steps: int,
+    facts: Any = None,
 ) -> float:
     """Give the new devices their models after the last round; return their mean score on their local data.
 
@@ -52,11 +57,12 @@ def score_new_devices(
       population: devices of the run.
       state: state after the last round.
       steps: total number of optimizer steps of all devices.
+      facts: metadata of the data, which name the encoders.
     """
     entry, settings, _ = resolved
     count = count_new_devices(settings.new_devices, settings.devices)
     hosts = np.sort(np.random.default_rng([settings.seed, 1]).choice(settings.devices, count, replace=False))
-    newcomers = _build_new_devices(resolved, simulation, population, hosts)
+    newcomers = _build_new_devices(resolved, simulation, population, hosts, facts)
 
     def score(state: Any, problem: Problem, seed: jax.Array, hosts: jax.Array, steps: jax.Array) -> jax.Array:
         run = jax.random.key(seed)
@@ -94,10 +100,10 @@ def score_new_devices(
 
 
 def _build_new_devices(
-    resolved: ResolvedSettings, simulation: Simulation, population: Population, hosts: np.ndarray
+    resolved: ResolvedSettings, simulation: Simulation, population: Population, hosts: np.ndarray, facts: Any
 ) -> Population:
     """Build the new devices; each is attached to an existing device in `hosts`, and gets its architecture."""
-    groups = device_groups(resolved.settings)
+    groups = device_groups(resolved.settings, facts)
     problem = simulation.problem
     numbers = np.repeat(np.arange(len(groups)), [group.size for group in groups])[hosts]
     sizes = np.bincount(numbers, minlength=len(groups)).tolist()
@@ -157,7 +163,7 @@ def _distill_new_devices(
 
 
 def _measure_new_devices(run: Experiment, state: Any, last: Evaluation) -> float:
-    return score_new_devices(run.resolved, run.simulation, run.population, state, last.steps)
+    return score_new_devices(run.resolved, run.simulation, run.population, state, last.steps, run.facts)
 
 
 def _report_labels(name: str) -> tuple[str, str, str]:

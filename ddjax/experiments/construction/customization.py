@@ -17,7 +17,7 @@ from ddjax.models.packing import Interface, Packing
 from ddjax.types import working_dtype
 
 # The name of a model and its feature view.
-Architecture = tuple[str, tuple[int, int]]
+Architecture = tuple[str, tuple[int, ...]]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -14,6 +14,7 @@ from ddjax import data
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding, strategies
 from ddjax.backend.memo import is_sharing
+from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import (
     assumptions,
@@ -56,6 +57,7 @@ from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings, get_conventions, list_given_names
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
+from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
 from ddjax.models.build import Constructor
@@ -289,7 +291,7 @@ def _equip_devices(
 ) -> tuple[Problem, list[DeviceGroup]]:
     """Return the groups of devices with their models, losses and weights, and the problem that they train on."""
     settings = resolved.settings
-    plain = attach_sparse_models(device_groups(settings), facts)
+    plain = attach_sparse_models(device_groups(settings, facts), facts)
     problem, customized = _attach_customization(settings, problem, facts, plain)
     problem = draw_byzantine_devices(settings, settings.seed).poison(problem, facts["outputs"])
     groups = _match_and_freeze_weights(settings, problem, facts, customized, hyperparameters)
@@ -427,6 +429,7 @@ class _Assembler(NamedTuple):
     def examine(self, experiment: Experiment) -> None:
         """Record the digests of frozen parameters, and run the checks that need the assembled experiment."""
         facts = self.facts
+        _check_shared_heads(experiment)
         pairs = zip(self.groups, experiment.population.groups, strict=True)
         if frozen := {group.model: built.learner.frozen for group, built in pairs if built.learner.frozen}:
             facts["frozen"] = frozen
@@ -477,11 +480,23 @@ def _with_default_views(
     return resolved._replace(settings=dataclasses.replace(settings, views=views))
 
 
+def _check_shared_heads(experiment: Experiment) -> None:
+    """Refuse to share a last layer, or its inputs, if these inputs are the features of different encoders."""
+    entry, settings, _ = experiment.resolved
+    if "head" not in entry.traits or not list_encoders(experiment.facts["inputs"]):
+        return
+    marks = (
+        mark_last_layer(group.learner, experiment.problem, settings.head) for group in experiment.population.groups
+    )
+    if any(all(jax.tree.leaves(marked)) for marked in marks):
+        raise InputError(f"{settings.algorithm} needs a hidden layer that aligns different encoders; use --models=mlp")
+
+
 def _pool_devices(settings: Settings, problem: Problem, groups: list[DeviceGroup]) -> tuple[Problem, list[DeviceGroup]]:
     if len(groups) > 1:
         raise InputError(
-            f"{settings.algorithm} trains one model, but --models={settings.models} and "
-            f"--feature_views={settings.feature_views} make {len(groups)} groups of devices"
+            f"{settings.algorithm} trains one model, but --models={settings.models} and the feature views or encoders "
+            f"make {len(groups)} groups of devices"
         )
     return data.pool(problem), [groups[0]._replace(size=1)]
 

@@ -300,7 +300,7 @@ def build_population(
     architectures = Identity(settings), tuple(groups)
 
     @functools.cache  # algorithms recognize equal architectures by their identical learners
-    def build_learner(name: str, view: tuple[int, int]) -> Learner:
+    def build_learner(name: str, view: tuple[int, ...]) -> Learner:
         learner = supervised_learner(
             _build_model(settings, problem, outputs, (name, view), custom),
             with_parameter_tree(optimizer, dict(custom.trees).get(("optimizer", (name, view)))),

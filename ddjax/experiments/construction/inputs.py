@@ -1,5 +1,6 @@
 """Inputs of an experiment: its dataset, its reference data, and its groups of devices."""
 
+import itertools
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,13 +14,13 @@ from ddjax.commands import command_invocation
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.labels import check_task as check_task_name
-from ddjax.data.metadata import describe_inputs
+from ddjax.data.metadata import describe_inputs, recount_reference
 from ddjax.data.new_examples import read_reference
 from ddjax.data.partitioning.holdings import count_new_devices
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
-from ddjax.data.preprocessing.pretrained import raw_examples
+from ddjax.data.preprocessing.pretrained import list_encoders, raw_examples
 from ddjax.data.preprocessing.scaling import choose_input_scaling
 from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers
 from ddjax.data.problem import NoReferenceError
@@ -47,6 +48,7 @@ from ddjax.models.inspection import check_embeddings, inspect_model
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import is_users_jax_model, rename_weights
 from ddjax.models.parameters import load_weights
+from ddjax.models.views import measure_view_share
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects
 from ddjax.types import Problem
@@ -61,43 +63,51 @@ class DeviceGroup(NamedTuple):
       model: name in `MODELS`.
       size: number of devices.
       view: `(i, n)` if the input columns are split into `n` parts and the devices see part `i`. Models with different
-        tokenizers also see different columns.
+        tokenizers also see different columns. The view of an encoder also has its first column and its end.
       customization: the user's own loss, metrics and frozen parameters, which all groups of a run share.
     """
 
     model: str
     size: int
-    view: tuple[int, int] = (0, 1)
+    view: tuple[int, ...] = (0, 1)
     customization: Customization = Customization()
 
 
-def device_groups(settings: Settings) -> list[DeviceGroup]:
+def device_groups(settings: Settings, facts: Mapping[str, Any] | None = None) -> list[DeviceGroup]:
     """Group the devices by their model and by their feature view, the subset of input columns that they see.
+
+    If the metadata `facts` say that the inputs stem from several encoders, the features of each are a view.
 
     Raises:
       InputError: a model is unknown, the counts are wrong, or a model has fewer devices than there are views.
     """
-    views, groups = settings.feature_views, []
     if len(readers := tokenizer_names(settings)) > 1:
         return [
             DeviceGroup(model, size, (readers.index(_tokenizer_name(model)), len(readers)))
             for model, size in parse_models(settings.models, settings.devices)
         ]
+    views: list[tuple[int, ...]] = [(number, settings.feature_views) for number in range(settings.feature_views)]
+    cause = f"--feature_views={len(views)}"
+    if widths := [*list_encoders(facts["inputs"] if facts else {}).values()]:
+        cause = f"a dataset with {len(widths)} encoders"
+        if len(views) not in (1, len(widths)):
+            raise InputError(f"{cause} has a view for each of them; leave out --feature_views")
+        bounds = itertools.pairwise(itertools.accumulate(widths, initial=0))
+        views = [(number, len(widths), *pair) for number, pair in enumerate(bounds)]
+    groups = []
     for model, size in parse_models(settings.models, settings.devices):
-        if size < views:
-            raise InputError(
-                f"--feature_views={views} needs at least {views} devices per model, but {model} has {size}"
-            )
-        share, remainder = divmod(size, views)
-        for view in range(views):
-            count = share + 1 if view < remainder else share
-            groups.append(DeviceGroup(model, count, (view, views)))
+        if size < len(views):
+            raise InputError(f"{cause} needs at least {len(views)} devices per model, but {model} has {size}")
+        share, remainder = divmod(size, len(views))
+        groups += [DeviceGroup(model, share + 1 if view[0] < remainder else share, view) for view in views]
     return groups
 
 
-def group_labels(settings: Settings) -> list[str]:
+def group_labels(settings: Settings, facts: Mapping[str, Any] | None = None) -> list[str]:
     """Return the names of the groups of devices for tables and console output."""
-    groups = device_groups(settings)
+    groups = device_groups(settings, facts)
+    if encoders := [*list_encoders(facts["inputs"] if facts else {})]:
+        return [f"{group.model} ({encoders[group.view[0]]})" for group in groups]
     if settings.feature_views > 1:
         return [f"{group.model} (view {group.view[0] + 1})" for group in groups]
     return [group.model for group in groups]
@@ -393,6 +403,8 @@ def prepare_inputs(
     choices = {name: getattr(settings, name) for name in data.SplitOptions._fields if name in names}
     if dataset.tokens and settings.feature_views > 1:
         raise InputError("token ids have no columns for feature views to select; leave out --feature_views")
+    if settings.weights and list_encoders(describe_inputs(dataset)):
+        raise InputError("--weights are for models that see all features, but the devices have different encoders")
     if any(map(is_pretrained, _model_names(settings))) and not dataset.tokens:
         if settings.standardize not in ("", "pixels"):
             raise InputError(f"--standardize={settings.standardize} does not suit a pretrained model; leave it out")
@@ -440,6 +452,11 @@ def prepare_inputs(
             settings.reference_bits,
             get_conventions(settings).rounds_to_quantiles,
         )
+    if metadata["reference"]["bytes_to_distribute"] and not dataset.tokens and get_conventions(settings).charges_views:
+        groups = device_groups(settings, metadata)
+        shares = [measure_view_share(problem.x.shape[1:], group.view) for group in groups for _ in range(group.size)]
+        raw_bytes = (reference or dataset).source.get("feature_extractor", {}).get("raw_bytes", 0)
+        metadata["reference"] = recount_reference(metadata["reference"], problem, np.array(shares), raw_bytes)
     metadata["digest"] = digest_inputs(dataset, reference, topology)
     metadata["files"] = file_digests(settings)
     if reference is not None and not reference.tokens:

@@ -99,14 +99,16 @@ def count_device_flops(
     steps = np.array([population.steps_per_round(int(count)) for count in problem.private_counts])
     examples = np.asarray(population.examples_per_round(problem)) / steps  # private examples per step
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
-    passes = []  # FLOPs per example: of the forward pass that computes messages, and of all passes of a step
-    for (learner, count, _), spec in zip(population.groups, device_groups(settings), strict=True):
+    # FLOPs per example: of the forward pass that computes messages, and of all passes of a step.
+    passes: list[tuple[float, float]] = []
+    models = [group.model for group in device_groups(settings) for _ in range(group.size)]
+    for learner, count, _ in population.groups:
         step_flops = 0.0
         for part in filter(None, (learner, learner.proxy)):  # a proxy model, if any, computes the messages
             device = jax.eval_shape(part.init, jax.random.key(0))
             layers = list(matmul_flops(jax.make_jaxpr(part.predict)(device, example)))
             # A layer needs the gradients of its weights and of its inputs; the first layer needs no input gradient.
-            step_flops += 3 * sum(layers) - (0 if MODELS[spec.model].tokens else sum(layers[:1]))
+            step_flops += 3 * sum(layers) - (0 if MODELS[models[len(passes)]].tokens else sum(layers[:1]))
         if "head_steps" in used:  # these steps end at the last layer
             step_flops = (step_flops + settings.head_steps * (sum(layers) + layers[-1])) / (1 + settings.head_steps)
         passes += count * [(sum(layers), step_flops * (2 if settings.sam_radius else 1))]

@@ -11,7 +11,9 @@ from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
 from ddjax.errors import InputError
 from ddjax.experiments.options.conventions import Conventions
 
-_UNTIL_0_11 = Conventions(compresses_baselines=False, fits_matrices=False, rounds_to_quantiles=False)
+_UNTIL_0_11 = Conventions(
+    compresses_baselines=False, fits_matrices=False, rounds_to_quantiles=False, charges_views=False
+)
 _UNTIL_0_10 = _UNTIL_0_11._replace(
     reading=ReadingRules(ignores_case_of_categories=False, adapts_reference=False, scales_by_own_inputs=False)
 )

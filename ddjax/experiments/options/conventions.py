@@ -26,6 +26,7 @@ class Conventions(NamedTuple):
       fits_matrices: whether attention is factored by its features, `powersgd` sends small matrices whole, and only a
         declared low rank raises the step size of CHOCO.
       rounds_to_quantiles: whether `reference_bits` may put the levels of a column at the means of its quantiles.
+      charges_views: whether a device pays only for its own columns of the reference set, or for the raw examples.
       earlier_rounds: the setting `rounds` that a resumed run had before; `None` for any other run.
     """
 
@@ -44,4 +45,5 @@ class Conventions(NamedTuple):
     compresses_baselines: bool = True
     fits_matrices: bool = True
     rounds_to_quantiles: bool = True
+    charges_views: bool = True
     earlier_rounds: int | None = None

@@ -47,7 +47,7 @@ def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:
     reference = reference_bytes(experiment)
     plain = without_measurements(settings)  # measurements need models
     for _, evaluation in experiment._replace(simulation=simulation, settings=plain).iterate():
-        yield records.metrics_row(settings, evaluation, reference)
+        yield records.metrics_row(settings, evaluation, reference, experiment.facts)
 
 
 def describe_simulated_costs(row: Mapping[str, Any]) -> str:

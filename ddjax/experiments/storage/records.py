@@ -180,23 +180,23 @@ def package_versions() -> dict[str, str]:
     }
 
 
-def _device_model_labels(settings: Settings) -> np.ndarray:
+def _device_model_labels(settings: Settings, facts: Any) -> np.ndarray:
     """Return the `[N]` names of the devices' models, with the feature view (subset of the inputs) if views differ."""
-    return np.repeat(group_labels(settings), [group.size for group in device_groups(settings)])
+    return np.repeat(group_labels(settings, facts), [group.size for group in device_groups(settings, facts)])
 
 
-def scores_by_model(settings: Settings, score: np.ndarray) -> dict[str, np.ndarray]:
+def scores_by_model(settings: Settings, score: np.ndarray, facts: Any = None) -> dict[str, np.ndarray]:
     """Group the devices' non-NaN scores by architecture and by feature view (the input columns that a device sees).
 
     The result is empty if all devices have the same architecture and view.
     """
-    labels = _device_model_labels(settings)
+    labels = _device_model_labels(settings, facts)
     names = list(dict.fromkeys(labels.tolist()))
     scores = {name: drop_nan(score[labels == name]) for name in names} if len(names) > 1 else {}
     return {name: values for name, values in scores.items() if len(values)}
 
 
-def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) -> dict:
+def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0, facts: Any = None) -> dict:
     """Return the row of `metrics.csv` for one evaluation.
 
     Args:
@@ -204,6 +204,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
       evaluation: the evaluation.
       reference: bytes of the reference sets that devices received before the first round (see
         `messages.reference_bytes`).
+      facts: metadata of the data, which name the encoders.
     """
     metric = evaluation.metric
     score = drop_nan(evaluation.score)
@@ -218,7 +219,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
         f"{metric}_std": score.std(),
         **{
             f"{metric}_mean_{name}": values.mean()
-            for name, values in scores_by_model(settings, evaluation.score).items()
+            for name, values in scores_by_model(settings, evaluation.score, facts).items()
         },
         **local_test_columns(evaluation),
         **{
@@ -230,7 +231,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0) 
             f"{name}_mean_{model}": values.mean()
             for name in find_metrics(settings, MEASUREMENTS)
             if name in evaluation.further_scores
-            for model, values in scores_by_model(settings, evaluation.further_scores[name]).items()
+            for model, values in scores_by_model(settings, evaluation.further_scores[name], facts).items()
         },
         **measurement_columns(settings, evaluation, "columns"),
         f"ensemble_{metric}": "" if math.isnan(evaluation.ensemble_score) else evaluation.ensemble_score,
@@ -301,6 +302,7 @@ def device_rows(experiment: Experiment, evaluation: Evaluation) -> list[dict]:
     In centralized training, the single model is listed as device 0.
     """
     settings = experiment.settings
+    labels = _device_model_labels(settings, experiment.facts)
     rows: list[dict[str, Any]] = [
         {
             "round": evaluation.round,
@@ -308,7 +310,7 @@ def device_rows(experiment: Experiment, evaluation: Evaluation) -> list[dict]:
             "model": model,
             evaluation.metric: "" if math.isnan(score) else score,
         }
-        for device, (model, score) in enumerate(zip(_device_model_labels(settings), evaluation.score, strict=False))
+        for device, (model, score) in enumerate(zip(labels, evaluation.score, strict=False))
     ]
     about: dict[str, list[Any]] = {"owner": device_owners(experiment), "epsilon": privacy.spent_epsilons(experiment)}
     about["node"] = [*experiment.topology.nodes]
@@ -357,7 +359,7 @@ def build_summary(
         "spectral_gap": experiment.topology.spectral_gap if messages.peer else None,
         **{
             name: None if value == "" else value
-            for name, value in metrics_row(experiment.settings, last, reference).items()
+            for name, value in metrics_row(experiment.settings, last, reference, experiment.facts).items()
             if name not in ("round", "seconds_train", "rounds_per_second")
         },
         "learning_rate": None if has_own_learning_rate(experiment.settings.optimizer) else experiment.learning_rate,

@@ -6,6 +6,7 @@ from typing import Any
 
 from ddjax.backend.fingerprints import join_fingerprints
 from ddjax.data.labels import join_names
+from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import InputError
 from ddjax.experiments.construction import traces
 from ddjax.experiments.construction.customization import Customization
@@ -23,7 +24,8 @@ def match_trained_model(model: NamedObject, config: Mapping[str, Any]) -> bool |
     record = config.get(TRACES, {})
     stored = record.get("objects", {}).get(f"{model.registry.kind} {name}")
     flags = config["flags"]
-    if not stored or flags["feature_views"] > 1 or record["versions"] != traces.list_versions(record["versions"]):
+    has_views = flags["feature_views"] > 1 or list_encoders(config["data"]["inputs"])
+    if not stored or has_views or record["versions"] != traces.list_versions(record["versions"]):
         return None
     metadata = config["data"]
     inputs = metadata["inputs"]

@@ -342,7 +342,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])):
             return Customization.from_metadata(self._config["data"])._replace(frozen=tuple(frozen.items()))
 
-    def _learner(self, model: str, view: tuple[int, int]) -> Learner:
+    def _learner(self, model: str, view: tuple[int, ...]) -> Learner:
         """Return the learner of an architecture, whose programs read a user's global variables when they are traced."""
         changes = frozenset[tuple[str, str]]()
         if recorded := self._identities.get(model):
@@ -358,13 +358,13 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             self._learners[key] = self._make_learner(model, view)
         return self._learners[key]
 
-    def _make_learner(self, model: str, view: tuple[int, int]) -> Learner:
+    def _make_learner(self, model: str, view: tuple[int, ...]) -> Learner:
         """Build a `Learner` for the architecture `model`, with the run's task, to make predictions."""
         tasks = {"classification": CLASSIFICATION, "regression": REGRESSION, "own": OWN_TASK}
         task = self._customization.adapt_task(tasks[self._config["data"]["task"]])
         return supervised_learner(self._constructor(model, view), optax.identity(), task=task)
 
-    def _constructor(self, model: str, view: tuple[int, int]) -> Callable[[nnx.Rngs], nnx.Module]:
+    def _constructor(self, model: str, view: tuple[int, ...]) -> Callable[[nnx.Rngs], nnx.Module]:
         flags = self._config["flags"]
         metadata = self._config["data"]
         if not self._included and any(trained.included for trained in self._models if trained.model == model):

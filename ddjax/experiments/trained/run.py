@@ -400,7 +400,7 @@ class RunCollector(Callback):
         rows = (
             run.rows
             if last is run.evaluation
-            else [*run.rows, records.metrics_row(experiment.settings, last, reference)]
+            else [*run.rows, records.metrics_row(experiment.settings, last, reference, experiment.facts)]
         )
         summary = records.build_summary(experiment, last, run.progress.seconds_compile, rows, reference)
         self.on_end(dataclasses.replace(run, evaluation=last, rows=rows, summary=summary | {"interrupted": True}))

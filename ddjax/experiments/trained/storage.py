@@ -52,7 +52,7 @@ class Trained(NamedTuple):
     """
 
     model: str
-    view: tuple[int, int]
+    view: tuple[int, ...]
     devices: list[int]
     owners: list[str]
     included: bool
@@ -174,7 +174,7 @@ def collect_models(experiment: Experiment, state: Any, selection: Selection) -> 
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
     state = _view_predicting_models(experiment.algorithm, state)
     settings = experiment.resolved.settings
-    groups = device_groups(experiment.settings)
+    groups = device_groups(experiment.settings, experiment.facts)
     if "_server_model" in experiment.algorithm.extras:
         groups = [DeviceGroup(settings.server_model, 1)]
     owners = records.device_owners(experiment)
