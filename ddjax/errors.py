@@ -117,6 +117,13 @@ def missing_file_error(path: str) -> InputError:
     return InputError(f"there is no file {path!r}")
 
 
+def explain_long_path(path: Any, further: int = 0) -> str:
+    """Return the end of an error message if Windows may have refused `path`, or one `further` characters longer."""
+    if os.name != "nt" or not isinstance(path, str | os.PathLike) or len(os.path.abspath(path)) + further < 248:
+        return ""  # a folder's path has 12 characters fewer than a file's
+    return "; Windows limits paths to 260 characters, so enable long paths, or work in a folder with a shorter path"
+
+
 def changed_parameters_message(model: str) -> str:
     """Return the error message for a model whose frozen parameters have changed since the run began."""
     return f"the frozen parameters that model {model!r} loads have changed since the run began; restore the originals"

@@ -94,6 +94,14 @@ class Argument(NamedTuple):
     optional: bool = False
 
 
+def partition_spec(spec: str) -> tuple[str, str, str]:
+    """Split `NAME:ARGUMENTS` as `str.partition` does; the drive letter of a path belongs to the name."""
+    if not re.match(r"[A-Za-z]:[\\/]", spec):
+        return spec.partition(":")
+    name, colon, arguments = spec[2:].partition(":")
+    return spec[:2] + name, colon, arguments
+
+
 class Parameter(NamedTuple):
     """Setting that belongs to one algorithm or mixer; it becomes a flag, a keyword and a column of sweeps.
 

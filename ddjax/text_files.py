@@ -3,6 +3,7 @@
 import bz2
 import codecs
 import gzip
+import io
 import lzma
 import os
 import zipfile
@@ -14,6 +15,7 @@ from ddjax.errors import InputError, missing_file_error
 
 LARGEST = 2**32  # size limit of a decompressed file, in bytes
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")  # suffixes of compressed files
+_BLOCK = 2**20
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is the beginning of this one
@@ -76,21 +78,24 @@ def read_content(path: str, kind: str, most: int = 0, remedy: str = _SAVE_ARRAYS
     """
     check_not_special_file(path)
     too_large = InputError(f"{path} is larger than {most / 1e9:.2g} GB; {remedy}")
+    content = io.BytesIO()
     try:
         file = Path(path).expanduser()
         if most and file.stat().st_size > most:
             raise too_large
         with _open_decompressed(file, path) as stream:
-            content = stream.read(most + 1 if most else -1)
+            # `read(most)` would allocate that much at once.
+            while not 0 < most < content.tell() and (block := stream.read(_BLOCK)):
+                content.write(block)
     except FileNotFoundError:
         raise missing_file_error(path) from None
     except InputError:
         raise
     except _READ_ERRORS as error:
         raise InputError(f"{path} is not a readable {kind}: {getattr(error, 'strerror', None) or error}") from None
-    if most and len(content) > most:
+    if 0 < most < content.tell():
         raise too_large
-    return content
+    return content.getvalue()
 
 
 def as_utf8(content: bytes) -> bytes:

@@ -63,7 +63,7 @@ def pytest_configure(config):
 
 
 def pytest_collection_modifyitems(config, items):
-    passed = set(_PASSED.read_text().splitlines()) if _PASSED and _PASSED.exists() else set()
+    passed = set(_PASSED.read_text("utf-8").splitlines()) if _PASSED and _PASSED.exists() else set()
     deselect(config, items, lambda item: item.nodeid in passed)
 
 
@@ -80,7 +80,7 @@ def pytest_runtest_logreport(report):
 
 def pytest_sessionfinish():
     if _PASSED and "PYTEST_XDIST_WORKER" not in os.environ:
-        with _PASSED.open("a") as file:
+        with _PASSED.open("a", encoding="utf-8") as file:
             print(*_passed, sep="\n", file=file)
 
 

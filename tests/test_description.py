@@ -33,7 +33,7 @@ def describe(folder, monkeypatch):
 
 
 def test_figures_go_with_their_captions_and_local_links_become_text(tmp_path, monkeypatch):
-    (tmp_path / "README.md").write_text(README)
+    (tmp_path / "README.md").write_text(README, "utf-8")
     expected = "# Title\n\nSee the manual and [JAX](https://jax.dev).\n\n*Italic* text stays.\n\n**Bold** text stays.\n"
     assert describe(tmp_path, monkeypatch) == expected
 

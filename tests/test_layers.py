@@ -76,7 +76,7 @@ LAZY = (
 
 def imports(path):
     """Every module that a file imports, inside functions too, as `a.b.c`."""
-    tree = ast.parse(path.read_text())
+    tree = ast.parse(path.read_text("utf-8"))
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -132,7 +132,9 @@ def test_experiments_neither_print_nor_know_the_commands():
     for path in files():
         if path.relative_to(PACKAGE).parts[0] in ("experiments", "sweeps", "studies", "reports", "benchmarks"):
             assert not any(module.startswith(("ddjax.cli", "tqdm")) for module in imports(path)), path
-            assert "print" not in {getattr(node, "id", "") for node in ast.walk(ast.parse(path.read_text()))}, path
+            assert "print" not in {getattr(node, "id", "") for node in ast.walk(ast.parse(path.read_text("utf-8")))}, (
+                path
+            )
 
 
 def loaded(statement):
@@ -162,7 +164,8 @@ def test_experiments_define_no_flags_of_the_process(tmp_path):
         "    built = build(Settings(devices=4, models='linear'))\n"
         "    print(flags.FLAGS.seed, built.settings.seed)\n"
         "    assert 'devices' not in flags.FLAGS\n"
-        "app.run(main)\n"
+        "app.run(main)\n",
+        "utf-8",
     )
     done = subprocess.run([sys.executable, program, "--seed=9"], capture_output=True, text=True, check=False)
     assert done.stdout.splitlines()[-1:] == ["9 0"], done.stderr
@@ -184,7 +187,7 @@ def test_no_package_hides_a_module_behind_a_function(needs_torch):
 
 def test_variables_are_named_after_what_they_hold():
     for path in files():
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             stored = isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)
             name = node.id if stored else node.arg if isinstance(node, ast.arg) else ""
             vague = VAGUE.fullmatch(name.strip("_")) and name not in FIELDS.get(path.name, ())
@@ -193,7 +196,7 @@ def test_variables_are_named_after_what_they_hold():
 
 def test_the_quick_tests_exist_and_come_from_every_folder_of_tests():
     tests = Path(__file__).parent
-    quick = {tests / line for line in (tests / "quick.txt").read_text().splitlines()[1:]}
+    quick = {tests / line for line in (tests / "quick.txt").read_text("utf-8").splitlines()[1:]}
     assert all(path.exists() for path in quick)
     folders = {path.relative_to(tests).parts[0] for path in tests.glob("*/**/test_*.py")}
     assert folders <= {path.relative_to(tests).parts[0] for path in quick}
@@ -203,13 +206,13 @@ def test_one_module_owns_the_unstable_interfaces_of_jax():
     modules = "(_src|core|experimental|extend|interpreters)"
     use = re.compile(rf"\bjax\.{modules}\b|from jax import .*\b{modules}\b|\.jaxpr\b|\.consts\b")
     for path in files():
-        text = path.read_text().replace("unstable.jaxpr_as_fun(traced.jaxpr)", "")
+        text = path.read_text("utf-8").replace("unstable.jaxpr_as_fun(traced.jaxpr)", "")
         assert path.name == "unstable.py" or not use.search(text), path
 
 
 def test_one_module_names_the_records_of_runs_and_sweeps():
     """Hugging Face's models and datasets have a `config.json` of their own."""
     for path in files():
-        texts = {node.value for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.Constant)}
+        texts = {node.value for node in ast.walk(ast.parse(path.read_text("utf-8"))) if isinstance(node, ast.Constant)}
         if texts & {"config.json", "sweep.json"}:
             assert path.name in ("file_names.py", "hub_files.py", "formats.py"), path

@@ -2,7 +2,6 @@
 
 import dataclasses
 import importlib
-import importlib.util
 import json
 import pickle
 import pkgutil
@@ -31,7 +30,7 @@ from ddjax.registry import atomic_registration
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
 SURFACES = {
-    path.parent.name: json.loads(path.read_text())
+    path.parent.name: json.loads(path.read_text("utf-8"))
     for path in sorted((Path(__file__).parent / "released").glob("*/surface.json"))
 }
 released = pytest.mark.parametrize("surface", SURFACES.values(), ids=SURFACES)
@@ -119,7 +118,7 @@ def test_public_named_tuples_keep_their_lengths_and_no_new_one_appears():
     values = {name: pkgutil.resolve_name(name) for name in documented(ROOT)}
     classes = {name: value for name, value in values.items() if isinstance(value, type)}
     lengths = {name: len(value._fields) for name, value in classes.items() if hasattr(value, "_fields")}
-    assert lengths == json.loads((ROOT / "tests/released/535a9e15/named_tuples.json").read_text())
+    assert lengths == json.loads((ROOT / "tests/released/535a9e15/named_tuples.json").read_text("utf-8"))
 
 
 def example_of_0_1():
@@ -178,7 +177,7 @@ def test_every_name_without_an_underscore_of_1987c40_resolves(needs_torch):
     """Module → the names that it defined or, if it is a package, exported."""
     if needs_torch:
         pytest.importorskip("torch")
-    modules = json.loads((Path(__file__).parent / "released/1987c40/names.json").read_text())
+    modules = json.loads((Path(__file__).parent / "released/1987c40/names.json").read_text("utf-8"))
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         for name, members in modules.items():
             dissolved = DISSOLVED.get(name, "")

@@ -26,7 +26,7 @@ def test_page(case): ...
 
 
 def collect(folder, source, *options):
-    (folder / "test_it.py").write_text(source)
+    (folder / "test_it.py").write_text(source, "utf-8")
     command = [sys.executable, "-m", "pytest", "-p", "testlib.tiers", "-m", "not slow", "--co", "-q", *options]
     variables = {"PYTHONPATH": str(ROOT / "tests"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, timeout=60)
@@ -49,7 +49,7 @@ def test_a_run_reports_its_failures_and_the_parts_that_it_left_out(tmp_path):
     (tmp_path / ".ci/parts").mkdir(parents=True)
     script = shutil.copy(ROOT / ".ci/run", tmp_path / ".ci")
     for name, command in {"first": "true", "broken": "false", "docs": "true"}.items():
-        (tmp_path / ".ci/parts" / name).write_text(command)
+        (tmp_path / ".ci/parts" / name).write_text(command, "utf-8")
     (tmp_path / "micromamba").touch(0o755)
 
     def run(*arguments):

@@ -14,6 +14,7 @@ from ddjax.errors import InputError, check_number
 from ddjax.learning import LossTerm, Population
 from ddjax.learning.tasks import require_classification
 from ddjax.mixing import Compressor
+from ddjax.registry import partition_spec
 from ddjax.types import Activations, Algorithm, PyTree
 
 
@@ -85,7 +86,7 @@ ALGORITHMS.add(
         uses=(*WITH_SERVER, "proxy"),
         sends="parameters",
         contents={"parameters": "parameters of the proxy"},
-        defaults={"proxy": lambda settings: settings.models.split("+")[0].partition(":")[0]},
+        defaults={"proxy": lambda settings: partition_spec(settings.models.split("+")[0])[0]},
         title="FML",
         recommended={"local_epochs": 5, "optimizer": "momentum", "learning_rate": 0.01, "weight_decay": 0.0005},
     )

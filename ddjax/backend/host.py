@@ -53,7 +53,7 @@ def available_cores() -> int:
 
 def cpu_name() -> str:
     """Return the model name of the CPU, or the machine's name if the operating system does not report the model."""
-    names = re.findall(r"^model name\s*:\s*(.*)", _CPUS.read_text(), re.MULTILINE) if _CPUS.exists() else []
+    names = re.findall(r"^model name\s*:\s*(.*)", _CPUS.read_text("utf-8"), re.MULTILINE) if _CPUS.exists() else []
     return names[0] if names else platform.node()
 
 
@@ -125,7 +125,8 @@ def keep_freed_memory() -> None:
     """
     _call_glibc("mallopt", _TRIM_THRESHOLD, 2**31 - 1)
     _call_glibc("mallopt", _TOP_PAD, 2**26)
-    _call_glibc("mallopt", _MMAP_THRESHOLD, 2**31 - 1)
+    for threshold in (2**25, 2**31 - 1):  # glibc before 2.35 refuses the second
+        _call_glibc("mallopt", _MMAP_THRESHOLD, threshold)
 
 
 def release_freed_memory() -> None:
@@ -158,7 +159,7 @@ def _call_glibc(function: str, *arguments: int) -> None:
 
 def _cgroup_directories(controller: str) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and of its ancestors, in cgroup v1 or v2."""
-    lines = _PROCESS.read_text().splitlines() if _PROCESS.exists() else []
+    lines = _PROCESS.read_text("utf-8").splitlines() if _PROCESS.exists() else []
     for _, controllers, path in (line.split(":", 2) for line in lines):
         if controllers and controller not in controllers.split(","):
             continue
@@ -170,6 +171,6 @@ def _cgroup_directories(controller: str) -> Iterator[Path]:
 def _read_words(path: Path) -> list[str]:
     """Return the whitespace-separated words of a file, or an empty list if the file is missing or unreadable."""
     try:
-        return path.read_text().split()
+        return path.read_text("utf-8").split()
     except OSError:
         return []

@@ -19,6 +19,7 @@ from ddjax.learning.micro_batches import accumulate_gradients
 from ddjax.mixing.average import weighted_average
 from ddjax.models import MODELS, build_model, micro_batch_for, parse_models
 from ddjax.networks import Topology, as_network, build_topology
+from ddjax.registry import partition_spec
 from ddjax.simulation import Simulation
 from ddjax.simulation.batch import Batch
 from ddjax.simulation.simulation import vary_hyperparameters
@@ -64,7 +65,7 @@ class Case(NamedTuple):
     @property
     def input_shape(self) -> tuple[int, ...]:
         """Shape of one example: as in CIFAR-10 if a device has `resnet14` or a user's model, otherwise as in MNIST."""
-        names = [part.partition(":")[0] for part in self.models.split("+")]
+        names = [partition_spec(part)[0] for part in self.models.split("+")]
         return (32, 32, 3) if "resnet14" in names or any(map(is_included, names)) else (28, 28)
 
     @property

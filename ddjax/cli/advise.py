@@ -9,7 +9,6 @@ limits allow.
 
 import dataclasses
 import functools
-import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,7 +19,7 @@ from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
 from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation, message_prefix
+from ddjax.commands import command_invocation, message_prefix, quote
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.formatting.units import format_number
@@ -154,7 +153,7 @@ def _search(command_line: CommandLine, line: CommandLine, limits: Limits, contex
     if context.mirror.url:
         print(f"advice.flags is in {context.mirror.url}; download it for the following command.")
         path = Path(path.name)
-    print(f"{verdict}: {command_invocation('train')} --flagfile={shlex.quote(str(path))}")
+    print(f"{verdict}: {command_invocation('train')} --flagfile={quote(str(path))}")
     return selected.code
 
 

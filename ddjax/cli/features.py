@@ -6,7 +6,6 @@ ddjax features MODEL [MODEL …] DATA --output=FILE.npz
 import dataclasses
 import gc
 import json
-import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -18,7 +17,7 @@ from tqdm import tqdm
 
 from ddjax import data
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.commands import command_invocation
+from ddjax.commands import command_invocation, quote
 from ddjax.data.preprocessing.pretrained import (
     FeatureExtractor,
     RawExamples,
@@ -110,7 +109,7 @@ def _run_features(command_line: CommandLine) -> None:
             optional["owner"] = _labels_to_names(dataset.owners, dataset.owner)
         np.savez(file, x_train=x_train, y_train=y_train, x_test=x_test, y_test=y_test, **optional)
     print(f"{output}: {format_count(x_train.shape[1], 'feature')} per example, {format_bytes(output.stat().st_size)}")
-    print(f"for example: {command_invocation('train')} {shlex.quote(f'--dataset={output}')} --models=linear")
+    print(f"for example: {command_invocation('train')} {quote(f'--dataset={output}')} --models=linear")
 
 
 def _print_dataset(source: str, dataset: data.Dataset, examples: RawExamples) -> None:

@@ -2,7 +2,6 @@
 
 import os
 import re
-import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -13,8 +12,8 @@ from absl import flags
 
 from ddjax.cli import signals, streams
 from ddjax.cli.help_texts import full_help, help_on, main_help
-from ddjax.commands import command_invocation
-from ddjax.errors import DivergedError, InputError
+from ddjax.commands import command_invocation, quote
+from ddjax.errors import DivergedError, InputError, explain_long_path
 from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import ESTABLISHED_NAMES, USUAL_ELSEWHERE, Field, Sweep
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
@@ -63,9 +62,7 @@ def _add_sweep_hint(message: str, fields: Mapping[str, Field], flag_values: Mapp
     for name, value in flag_values.items():
         single = fields[name].sweep is Sweep.LIST and fields[name] == fields_of(Settings).get(name)
         if single and re.search(r",\S", str(value)) and str(value) in message and not os.path.exists(str(value)):
-            return (
-                f"{message}; for a list of values, use {command_invocation('sweep')} {shlex.quote(f'--{name}={value}')}"
-            )
+            return f"{message}; for a list of values, use {command_invocation('sweep')} {quote(f'--{name}={value}')}"
     return message
 
 
@@ -281,7 +278,10 @@ def _call_and_report_errors(
 
 def _print_error(script: str, message: object, code: int) -> int:
     if isinstance(message, OSError) and message.strerror:
-        message = f"{message.filename!r}: {message.strerror}" if message.filename else message.strerror
+        reason = message.strerror + explain_long_path(message.filename)
+        if os.name == "nt" and isinstance(message, PermissionError):
+            reason += "; close it if another program has it open"
+        message = f"{message.filename!r}: {reason}" if message.filename else reason
     text = re.sub(r"(?<=--)\w+", lambda flag: ESTABLISHED_NAMES.get(flag[0], flag[0]), str(message))
     print(f"{script}: {one_line(text)}", file=sys.stderr)
     return code

@@ -5,13 +5,12 @@ ddjax new NAME
 
 import dataclasses
 import os
-import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.commands import command_invocation
+from ddjax.commands import command_invocation, quote
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import setting
 from ddjax.experiments.options.parameters import setting_fields
@@ -39,7 +38,7 @@ def _run_new(command_line: CommandLine) -> None:
     folder, todos = create_project(Path(os.path.expanduser(parent), path), Template(_TEMPLATE, _NAME, _TITLE))
     start = f"{command_invocation('train')} --include={folder.name}.py --algorithm={folder.name} --local_steps=4"
     print(f"{folder} contains a working algorithm, its tests and its experiments. Try it:\n")
-    print(f"  cd {shlex.quote(str(folder))} && {start}\n")
+    print(f"  cd {quote(str(folder))}\n  {start}\n")
     print("README.md lists the other commands. These TODO comments mark what is left to do:\n")
     width = max(map(len, todos))
     for location, text in todos.items():

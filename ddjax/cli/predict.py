@@ -76,6 +76,8 @@ def _run_predict(command_line: CommandLine) -> None:
             table.to_csv(temporary, index=False, lineterminator="\n")
         print(f"written to {output}")
     else:
+        if not sys.stdout.isatty() and hasattr(sys.stdout, "reconfigure"):  # the code page would alter the labels
+            sys.stdout.reconfigure(encoding="utf-8", newline="\n")
         table.to_csv(sys.stdout, index=False, lineterminator="\n")
 
 

@@ -80,7 +80,7 @@ def tolerate_output_errors(script: str) -> Iterator[None]:
     """
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # closed; the next file to be opened must not take its place
-            setattr(sys, name, open(os.devnull, "w"))  # noqa: SIM115
+            setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115
     originals = sys.stdout, sys.stderr
     sys.stdout = _Stream(sys.stdout, f"{script}: stdout")
     sys.stderr = _Stream(sys.stderr)

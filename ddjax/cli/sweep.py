@@ -9,7 +9,6 @@ draws the figures. After an interruption, the same command continues the sweep.
 
 import contextlib
 import functools
-import shlex
 import shutil
 import sys
 import textwrap
@@ -25,7 +24,7 @@ from ddjax.cli import signals
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
 from ddjax.cli.sweep_progress import Display
-from ddjax.commands import command_invocation, current_command_line, message_prefix
+from ddjax.commands import command_invocation, current_command_line, message_prefix, quote
 from ddjax.errors import InputError
 from ddjax.experiments.stopwatch import process_age
 from ddjax.phrases import format_count
@@ -65,7 +64,7 @@ class _Console(Reporter):
         return Display(total, done, works, stage)
 
     def conclude(self, path: Path | str, finished: int, total: int, failures: pd.DataFrame) -> None:
-        draws = f"{command_invocation('report')} {shlex.quote(str(path))} plots the results"
+        draws = f"{command_invocation('report')} {quote(str(path))} plots the results"
         self.say(f"{finished} of {format_count(total, 'run')} in {path}; {draws}")
         if len(failures):
             reasons = ", ".join(f"{number} {status}" for status, number in failures["status"].value_counts().items())

@@ -5,7 +5,6 @@ device), summary.json, links.csv (traffic of every directed link), learning_curv
 partition.png, and the trained models in models/.
 """
 
-import shlex
 import signal
 import sys
 from collections.abc import Sequence
@@ -18,7 +17,7 @@ from ddjax.backend.waits import observe_waits
 from ddjax.cli import console, signals
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
 from ddjax.cli.progress import ProgressBar, WaitDisplay
-from ddjax.commands import command_invocation, message_prefix
+from ddjax.commands import command_invocation, message_prefix, quote
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
@@ -54,8 +53,8 @@ class _Console(Callback):
     def on_interrupt(self, run: RunState) -> None:
         assert run.folder
         round = Checkpoints(run.folder / "checkpoints").latest() or 0
-        flags = [f"--output_dir={shlex.quote(self._url or str(run.folder))}"]
-        flags += [f"--include={shlex.quote(file)}" for file in run.experiment.settings.include]
+        flags = [f"--output_dir={quote(self._url or str(run.folder))}"]
+        flags += [f"--include={quote(file)}" for file in run.experiment.settings.include]
         signals.set_interrupt_message(f"continue from round {round:,} with --resume {' '.join(flags)}")
 
     def on_end(self, run: RunState) -> None:

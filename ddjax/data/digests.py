@@ -1,7 +1,8 @@
 """Hashes of datasets, arrays and files, with which a resumed run checks that its data have not changed."""
 
 import hashlib
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -73,12 +74,25 @@ def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
       >>> ddjax.data.digest_path(folder / "a.txt") == ddjax.data.digest_path(folder / "b.txt")
       True
     """
-    root, files = list_hashed_files(path)
+    return _digest_files(*list_hashed_files(path), skip_hidden, Path.as_posix)
+
+
+def upgrade_digests(digests: Mapping[str, str], skip_hidden: bool) -> dict[str, str]:
+    """Translate path → digest, for unchanged folders whose digests ddjax computed on Windows before 0.12."""
+    upgraded = dict(digests)
+    for path in filter(os.path.isdir, digests) if os.name == "nt" else ():
+        root, files = list_hashed_files(path)
+        if digests[path] == _digest_files(root, sorted(files), skip_hidden, str):
+            upgraded[path] = digest_path(path, skip_hidden=skip_hidden)
+    return upgraded
+
+
+def _digest_files(root: Path, files: list[Path], skip_hidden: bool, spell: Callable[[Path], str]) -> str:
     checksum = hashlib.blake2b(digest_size=8)
     for file in files:
         if skip_hidden and any(part.startswith(".") for part in file.relative_to(root).parts):
             continue
-        checksum.update(str(file.relative_to(root)).encode())
+        checksum.update(spell(file.relative_to(root)).encode())
         with file.open("rb") as content:
             checksum.update(hashlib.file_digest(content, "blake2b").digest())
     return checksum.hexdigest()
@@ -90,4 +104,5 @@ def list_hashed_files(path: str | Path) -> tuple[Path, list[Path]]:
         root, names, _ = match_files(path)
         return root, [root / name for name in names]
     root = Path(path).expanduser()
-    return root, sorted(entry for entry in root.rglob("*") if entry.is_file()) if root.is_dir() else [root]
+    files = filter(Path.is_file, root.rglob("*")) if root.is_dir() else [root]
+    return root, sorted(files, key=lambda file: file.parts)  # Windows would ignore letter case

@@ -68,7 +68,8 @@ class _Module(types.ModuleType):
     """Module type on which the deprecated names of moved or renamed members can still be accessed."""
 
     def __getattr__(self, name: str) -> Any:
-        unloaded_submodule = any(os.path.isfile(f"{folder}/{name}.py") for folder in vars(self).get("__path__", ()))
+        # A listing has the exact names even if the disk ignores letter case.
+        unloaded_submodule = any(f"{name}.py" in os.listdir(folder) for folder in vars(self).get("__path__", ()))
         if name.startswith("__") or unloaded_submodule:
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         old = f"{self.__name__}.{name}".removeprefix("ddjax.")

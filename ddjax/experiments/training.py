@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import gc
 import re
-import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,7 @@ import jax
 
 from ddjax.backend import host, sharding
 from ddjax.backend.processes import max_over_processes
-from ddjax.commands import command_invocation
+from ddjax.commands import command_invocation, quote
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
@@ -323,7 +322,7 @@ def _draw(folder: RunFolder, caller: Caller) -> None:
         except Exception as error:  # Matplotlib and its dependencies raise many kinds of errors
             reason = f"{type(error).__name__}: {error}"[:300]
             flag = "" if figure.stem == "learning_curves" else f"--{figure.stem} "
-            line = f"{command_invocation('plots')} {flag}{shlex.quote(str(figure))} {shlex.quote(str(folder.path))}"
+            line = f"{command_invocation('plots')} {flag}{quote(str(figure))} {quote(str(folder.path))}"
             remedy = f"all numbers are in {str(folder.path)!r}, and {line} draws it"
             caller.warn(f"{figure.name} could not be drawn ({reason}); {remedy}")
 

@@ -26,6 +26,7 @@ from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.source import make_module
 from ddjax.models.views import OnView, view_range, view_shape
 from ddjax.phrases import format_count
+from ddjax.registry import partition_spec
 
 CONVOLUTIONS: dict[str, Callable] = {
     "kernels": kernels.conv_general_dilated,
@@ -250,11 +251,11 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
       >>> parse_models("cnn", devices=12)
       [('cnn', 12)]
     """
-    if re.search(r":[^+]*[.%]", spec):
+    if any(re.search("[.%]", partition_spec(part)[2]) for part in spec.split("+")):
         return _divide_by_shares(spec, devices)
     groups = []
     for part in spec.split("+"):
-        name, _, count = part.partition(":")
+        name, _, count = partition_spec(part)
         MODELS[name]  # raises for an unknown name
         needs_count = bool(count) or "+" in spec
         if needs_count and (not count.isdecimal() or int(count) < 1):
@@ -269,7 +270,7 @@ def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:
 def _divide_by_shares(spec: str, devices: int) -> list[tuple[str, int]]:
     names, shares = [], []
     for part in spec.split("+"):
-        name, _, text = part.partition(":")
+        name, _, text = partition_spec(part)
         MODELS[name]  # raises for an unknown name
         if not re.fullmatch(r"\d*\.\d+%?|\d+%", text):
             raise InputError(f"models {spec!r}: {part!r} needs a share like the others, as in 'linear:75%+mlp:25%'")

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import math
+import os
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -32,7 +33,7 @@ def is_pretrained(name: str) -> bool:
 
     Such a name is either a Hugging Face Hub name, like `facebook/dinov2-small`, or the path of a model's folder.
     """
-    return "/" in name
+    return "/" in name or os.sep in name
 
 
 @contextlib.contextmanager

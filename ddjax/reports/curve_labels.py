@@ -27,7 +27,9 @@ def label_curves(first_runs: pd.DataFrame, names: Sequence[str]) -> list[dict[st
         first_runs["algorithm"] = first_runs["algorithm"].mask(label_names_algorithm(first_runs), "")
     for name in {*names} & _TEXTS.keys():
         paths = [value for value in first_runs[name] if not is_formula(name, value)]
-        basenames = {value: re.sub(r"[^:+]*/", "", value) if value in paths else value for value in first_runs[name]}
+        basenames = {
+            value: re.sub(r"(\b\w:)?[^:+]*[/\\]", "", value) if value in paths else value for value in first_runs[name]
+        }
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)
     titles = {name: find_title(first_runs, name) for name in first_runs["algorithm"] if name}

@@ -17,6 +17,7 @@ from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.migration.defaults import name_relevant_defaults
 from ddjax.experiments.options.grids import FORMULAS, parse_formulas
 from ddjax.experiments.storage.code_changes import list_recorded_digests
+from ddjax.experiments.storage.files import find_newest
 from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.sweeps.stored_code import list_present_code
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs
@@ -154,7 +155,7 @@ def read_record(plan: StoredPlan, tables: tuple[pd.DataFrame, pd.DataFrame] | No
         times = _sum_times(tables[0] if tables else read_texts(path, "cell", "us_per_device_step"))
     with explain_read_errors(folder / "failures.csv", REMEDY) as path:
         failures = format_as_texts(tables[1]) if tables else read_texts(path, "cell", "status", "reason")
-    with explain_read_errors(folder / "selection.csv", REMEDY) as path:
+    with explain_read_errors(find_newest(folder / "selection.csv"), REMEDY) as path:
         selection = read_texts(path, "bytes_budget", "validation", "trials") if path.exists() else pd.DataFrame()
     with explain_read_errors(folder / WARNINGS, REMEDY) as path:
         warnings = [*map(str, json.loads(path.read_text("utf-8")))] if path.exists() else []

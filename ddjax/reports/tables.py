@@ -15,6 +15,7 @@ from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title
 from ddjax.models import MODELS
+from ddjax.registry import partition_spec
 from ddjax.reports.curves import Curves
 from ddjax.reports.labels import describe_absence, name_setting, setting_title
 from ddjax.reports.measures import report_measures
@@ -207,7 +208,7 @@ def _settings_table(sweep: ResultTable, curves: Curves) -> Table:
 def _is_idle_default(name: str, default: Any, runs: pd.DataFrame) -> bool:
     """Return whether the default of a setting switches it off, or does not apply to the models of the runs."""
     if name == "activation":
-        models = {name.partition(":")[0] for text in runs.get("models", ()) for name in re.split("[+,]", text)}
+        models = {partition_spec(name)[0] for text in runs.get("models", ()) for name in re.split("[+,]", text)}
         return not any(model in MODELS.own and "linear" not in model for model in models)
     return not default or default == builtin_fields(Settings)[name].neutral == 1
 

@@ -1,5 +1,6 @@
 """The variables by which users choose and divide runs: the settings, and `model`."""
 
+import os
 import re
 import shlex
 from collections.abc import Iterable, Mapping
@@ -47,7 +48,9 @@ def parse_where(where: Mapping[str, Any] | str | None) -> dict[str, list[str]]:
     """Convert `{"algorithm": ["dsgd", "choco"]}` or `algorithm=dsgd,choco` to name → the wanted values as texts."""
     if isinstance(where, str):
         try:
-            parts = [part.partition("=") for part in shlex.split(where)]
+            parts = [
+                part.partition("=") for part in shlex.split(where.replace("\\", 2 * "\\") if os.name == "nt" else where)
+            ]
         except ValueError as error:
             raise InputError(f"where cannot be read: {error}") from None
         if wrong := [name for name, equals, _ in parts if not equals]:

@@ -23,7 +23,7 @@ from ddjax.backend import sharding
 from ddjax.backend.checksums import find_damage, write_checksums
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.retries import FULL_DISK
-from ddjax.errors import InputError
+from ddjax.errors import InputError, explain_long_path
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.metrics import Measures
 from ddjax.simulation.runner import Evaluation
@@ -275,7 +275,8 @@ def write_checkpoint(
     except Exception as error:  # Orbax and TensorStore raise many kinds of errors
         for partial in [folder] if is_saved else folder.parent.glob("*.orbax-checkpoint-tmp*"):
             shutil.rmtree(partial, ignore_errors=True)
-        raise OSError(_describe_write_error(error)) from None
+        # Orbax's temporary files have paths that are up to 140 characters longer.
+        raise OSError(_describe_write_error(error) + explain_long_path(folder, 140)) from None
 
 
 def _describe_write_error(error: Exception) -> str:

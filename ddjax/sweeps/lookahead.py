@@ -9,9 +9,9 @@ from typing import NamedTuple
 import jax
 from jax.sharding import Mesh
 
-from ddjax.backend.arenas import make_trimmable_pool
 from ddjax.backend.compiler_threads import CompilerThreads
 from ddjax.backend.memory_maps import count_spare_maps
+from ddjax.backend.thread_pools import ReusedPool
 from ddjax.simulation.simulation import Simulation, drop_data
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.program_cache import count_constant_bytes
@@ -41,7 +41,7 @@ class Lookahead:
 
     def __init__(self, threads: int, memory: float):
         self.compiler = CompilerThreads(threads) if threads else None
-        self._tracer = make_trimmable_pool(1, "tracer")
+        self._tracer = ReusedPool(1, "tracer")
         self._memory = memory
         self._entries: dict[tuple, _Entry] = {}
         self._lock = threading.Lock()
@@ -115,4 +115,4 @@ class Lookahead:
         if self.compiler:
             self.compiler.close()
         self.clear()
-        self._tracer.shutdown(wait=False)
+        self._tracer.shutdown(waits=False)

@@ -11,8 +11,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Executor, Future
 from typing import Any, NamedTuple
 
-from ddjax.backend.arenas import make_trimmable_pool
 from ddjax.backend.retries import OutageError, TransientError
+from ddjax.backend.thread_pools import ReusedPool
 from ddjax.errors import InputError
 from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.options.settings import Settings
@@ -490,7 +490,7 @@ def open_local_workers(settings: Settings, reporter: Reporter = SILENT) -> Itera
     Raises:
       InputError: a setting that configures JAX, such as `precision`, is invalid or unsupported by this backend.
     """
-    executor = make_trimmable_pool(worker.start_worker(settings, reporter.own_process))
+    executor = ReusedPool(worker.start_worker(settings, reporter.own_process))
     pool = Pool("this process", lambda: ["here"], lambda name: executor, warn=reporter.warn)
     try:
         yield pool

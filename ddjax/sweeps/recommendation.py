@@ -25,6 +25,7 @@ from ddjax.experiments.formatting.units import format_duration, format_number
 from ddjax.experiments.options.fields import Role, setting
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
+from ddjax.experiments.storage.files import find_newest
 from ddjax.learning import CLASSIFICATION, TASKS, infer_task
 from ddjax.phrases import format_count
 from ddjax.sweeps import estimates, plan, selection
@@ -202,7 +203,7 @@ def collect_answers(
     Raises:
       InputError: no run finished.
     """
-    results = pd.read_csv(path / "results.csv").sort_values("round")
+    results = pd.read_csv(find_newest(path / "results.csv")).sort_values("round")
     answers = [
         _build_answer(choice, row, results, seeds, metric)
         for choice, row in zip(choices, tested.to_dict("records"), strict=True)

@@ -25,7 +25,7 @@ import pandas as pd
 from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
-from ddjax.data import digest_path
+from ddjax.data.digests import digest_path, upgrade_digests
 from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
@@ -233,6 +233,7 @@ class Store:
         configs = self.read_configs()
         for run in self.cells:
             self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
+        self._digests = upgrade_digests(self._digests, self.conventions.skips_hidden_files)
         present = [path for path in self._digests if _is_available(path)]
         digest = functools.partial(digest_path, skip_hidden=self.conventions.skips_hidden_files)
         self.check_data({path: digest(find_local_copy(path)) for path in present})

@@ -257,7 +257,7 @@ def test_a_resumed_run_is_identical_to_the_bit(options, tmp_path):
     resumed = ddjax.train(**options, output_dir=tmp_path / "b", resume=True)
     assert resumed.metrics.iloc[:, :-2].equals(uninterrupted.metrics.iloc[:, :-2])
     for name in ("timeline.csv", "devices.csv"):
-        assert (tmp_path / "a" / name).read_text() == (tmp_path / "b" / name).read_text()
+        assert (tmp_path / "a" / name).read_text("utf-8") == (tmp_path / "b" / name).read_text("utf-8")
     assert {"staleness_mean", "staleness_max", "seconds_phones"} <= set(resumed.metrics)
     with pytest.raises(ddjax.InputError, match="cannot be timed afterwards"):
         plot(tmp_path / "curves.png", [tmp_path / "a"], "lan")

@@ -122,7 +122,9 @@ def test_a_returning_device_needs_the_time_to_fetch_and_fit():
 @pytest.mark.slow
 def test_every_fit_costs_energy_with_a_server_and_over_a_tree(tmp_path):
     profile = tmp_path / "chips.csv"
-    profile.write_text("gflops,upload_mbps,download_mbps,latency_ms,compute_watts,radio_watts\n" + "1,1,1,1,1,0\n" * 4)
+    profile.write_text(
+        "gflops,upload_mbps,download_mbps,latency_ms,compute_watts,radio_watts\n" + "1,1,1,1,1,0\n" * 4, "utf-8"
+    )
     for mixing in ("server", "tree"):
         settings = {"devices": 4, "models": "linear", "participation": 0.25, "rounds": 9, "clock": str(profile)}
         experiment = build(algorithm="student_distillation", mixing=mixing, **settings)

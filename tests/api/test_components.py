@@ -71,9 +71,9 @@ def test_each_run_has_the_model_that_its_file_defined(place):
     for width in (3, 5):
         folder = Path(str(width) if place == "folder" else ".")
         folder.mkdir(exist_ok=True)
-        (folder / "widths_of_nets.py").write_text(f"W = {width}\n")
+        (folder / "widths_of_nets.py").write_text(f"W = {width}\n", "utf-8")
         parts = ("from widths_of_nets import W", "W", "W") if place == "helper" else ("", width, width)
-        (folder / "net.py").write_text(NET.format(*parts))
+        (folder / "net.py").write_text(NET.format(*parts), "utf-8")
         runs.append(train(include=folder / "net.py", models="net"))
     assert [len(weights(run)["layers.0.bias"]) for run in runs] == [3, 5]
     assert [len(run.predict(X)) for run in runs] == [120, 120]
@@ -83,10 +83,10 @@ def test_each_run_has_the_model_that_its_file_defined(place):
 def test_a_module_that_registers_an_algorithm_can_be_reloaded(monkeypatch):
     monkeypatch.syspath_prepend(Path.cwd())
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    Path("my_algorithm.py").write_text(ALGORITHM.format("dsgd"))
+    Path("my_algorithm.py").write_text(ALGORITHM.format("dsgd"), "utf-8")
     module = importlib.import_module("my_algorithm")
     first = build(**SMALL | {"algorithm": "mine"})
-    Path("my_algorithm.py").write_text(ALGORITHM.format("local"))
+    Path("my_algorithm.py").write_text(ALGORITHM.format("local"), "utf-8")
     importlib.reload(module)
     del sys.modules["my_algorithm"]
     assert build(**SMALL | {"algorithm": "mine"}).resolved.entry.build is ddjax.local
@@ -128,7 +128,7 @@ def test_an_early_stop_is_not_called_complete():
 
 
 def test_settings_take_the_keywords_of_train():
-    Path("mine.flags").write_text("--algorithm=fedprox  # a comment\n--proximal_weight=0.5\n--rounds=7\n")
+    Path("mine.flags").write_text("--algorithm=fedprox  # a comment\n--proximal_weight=0.5\n--rounds=7\n", "utf-8")
     clients = [(X[n::3], Y[n::3]) for n in range(3)]
     settings = Settings(
         flagfile="mine.flags", algorithm="fedavg", dataset=clients, models=from_args, logit_adjustment=np.float32(1),

@@ -73,7 +73,7 @@ def test_the_tuned_rounds_are_those_of_a_loop_and_near_its_best(tuned):
 def test_the_report_has_the_exponent_and_the_table(tuned, folder):
     first, second = tuned.runs["rounds_to_target"]
     assert tuned.exponents()["exponent"].item() == pytest.approx(np.log10(second / first))
-    assert rf"D-SGD & {first} & {second} \\" in (folder / "table.tex").read_text()
+    assert rf"D-SGD & {first} & {second} \\" in (folder / "table.tex").read_text("utf-8")
     assert list(tuned.scaling_figure("heterogeneity").axes[0].lines[0].get_ydata()) == [first, second]
     with pytest.raises(ddjax.InputError, match="two values of devices"):
         tuned.scaling_figure()
@@ -84,12 +84,12 @@ def test_a_study_continues_but_not_with_another_target(tuned, folder, tmp_path):
     shutil.copytree(folder, tmp_path, dirs_exist_ok=True)
     removed, stored = (tmp_path / "cells").iterdir()
     shutil.rmtree(removed)
-    before = (stored / "summary.json").read_text()
+    before = (stored / "summary.json").read_text("utf-8")
     with pytest.raises(ddjax.InputError, match=r"target_error=0\.0001"):
         study(**TUNED | {"target_error": 0.1}, dataset=SPECS, output_dir=tmp_path)
     continued = study(**TUNED, dataset=SPECS, output_dir=tmp_path)
     pd.testing.assert_frame_equal(continued.runs, tuned.runs)
-    assert (stored / "summary.json").read_text() == before
+    assert (stored / "summary.json").read_text("utf-8") == before
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,9 @@ ROOT = Path(__file__).parents[2]
 def test_a_cuda_plugin_of_another_version_is_named_with_its_remedy(cuda, version, tmp_path, monkeypatch):
     folder = tmp_path / f"jax_cuda{cuda}_plugin-{version}.dist-info"
     folder.mkdir()
-    (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: jax-cuda{cuda}-plugin\nVersion: {version}\n")
+    (folder / "METADATA").write_text(
+        f"Metadata-Version: 2.1\nName: jax-cuda{cuda}-plugin\nVersion: {version}\n", "utf-8"
+    )
     monkeypatch.syspath_prepend(tmp_path)
     messages = []
     configure_jax(Settings(), messages.append, own_process=False)
@@ -52,7 +54,7 @@ def test_pip_installs_no_jax_after_the_last_tested_one():
 
 @pytest.mark.second_tier("integration")
 def test_a_flax_that_cannot_be_imported_gives_one_line_with_a_remedy(tmp_path, launch):
-    (tmp_path / "flax.py").write_text("from jax._src.tree_util import removed")
+    (tmp_path / "flax.py").write_text("from jax._src.tree_util import removed", "utf-8")
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
     process = launch([sys.executable, str(ROOT / "scripts/train.py")], env=environment)
     (line,) = process.communicate()[1].splitlines()
@@ -73,7 +75,7 @@ print(os.environ["XLA_FLAGS"], jax.device_count())
 @pytest.mark.second_tier("integration")
 def test_xla_flags_may_name_a_file(tmp_path, launch):
     flags = "# a comment\n--xla_cpu_enable_fast_math=false  # another\n--xla_force_host_platform_device_count=7\n"
-    (tmp_path / "xla.flags").write_text(flags)
+    (tmp_path / "xla.flags").write_text(flags, "utf-8")
     environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
     process = launch([sys.executable, "-c", FLAG_FILE], cwd=tmp_path, env=environment | {"XLA_FLAGS": "xla.flags"})
     output, errors = process.communicate()

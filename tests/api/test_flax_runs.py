@@ -93,7 +93,7 @@ def test_variables_predict_in_the_users_own_code_and_start_another_run():
 
 @pytest.mark.second_tier("integration")
 def test_an_included_linen_model_resumes_with_compression_and_loads(tmp_path):
-    (file := tmp_path / "nets.py").write_text(SOURCE)
+    (file := tmp_path / "nets.py").write_text(SOURCE, "utf-8")
     settings = RUN | {"include": file, "models": "wide", "algorithm": "choco", "compressor": "top_k:0.5"}
     settings["eval_every"] = 2
     whole = ddjax.train(**settings, output_dir=tmp_path / "whole")
@@ -102,7 +102,7 @@ def test_an_included_linen_model_resumes_with_compression_and_loads(tmp_path):
     variables = ddjax.load_run(tmp_path / "parts", include=[file]).variables(1)
     jax.tree.map(np.testing.assert_array_equal, variables, whole.variables(1))
     assert variables["params"]["Dense_0"]["kernel"].shape == (4, 7)
-    assert "wide gets train=True in training" in (tmp_path / "whole/config.json").read_text()
+    assert "wide gets train=True in training" in (tmp_path / "whole/config.json").read_text("utf-8")
     assert {"Net", "narrow"} <= {*ddjax.models.MODELS}
 
 

@@ -31,7 +31,7 @@ def test_formulas_come_from_flag_files_and_can_be_excluded(tmp_path):
     def half(L):
         return 0.5 / L
 
-    (path := tmp_path / "a.flags").write_text("--learning_rate=1/L,min(1,mu/8),0.1\n")
+    (path := tmp_path / "a.flags").write_text("--learning_rate=1/L,min(1,mu/8),0.1\n", "utf-8")
     assert study(flagfile=path, exclude="learning_rate=min(1, mu/8)").runs["step_size"].tolist() == pytest.approx(
         [0.25, 0.1]
     )

@@ -86,7 +86,7 @@ def test_a_command_ends_beside_forked_workers_and_not_by_their_signals(launch, t
 
 def test_an_installed_package_is_no_code_of_the_user_in_any_folder(tmp_path):
     (tmp_path / "tool-1.0.dist-info").mkdir()
-    (tmp_path / "tool-1.0.dist-info/RECORD").write_text("tool/inner/a.py,sha256=0,1\nsingle.py,,\n")
+    (tmp_path / "tool-1.0.dist-info/RECORD").write_text("tool/inner/a.py,sha256=0,1\nsingle.py,,\n", "utf-8")
     for name, is_installed in {"tool/inner/a.py": True, "single.py": True, "mine.py": False, "own/a.py": False}.items():
         path = str(tmp_path / name)
         assert (is_library_file(path), is_users_file(path)) == (is_installed, not is_installed)

@@ -85,13 +85,13 @@ def test_an_imported_method_or_rule_follows_a_reload(tmp_path, monkeypatch):
 
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    (tmp_path / "edited.py").write_text(MODULE.format(title="old", factor=0.5))
+    (tmp_path / "edited.py").write_text(MODULE.format(title="old", factor=0.5), "utf-8")
     module = importlib.import_module("edited")
     try:
         method, rule, variants = module.mine, module.rule, module.variants
         assert [*map(find_title, [method, *variants])] == ["old", "first", "second"]
         for title, factor in ("new", 0.25), ("newer", 0.75):
-            (tmp_path / "edited.py").write_text(MODULE.format(title=title, factor=factor))
+            (tmp_path / "edited.py").write_text(MODULE.format(title=title, factor=factor), "utf-8")
             importlib.reload(module)
             assert [*map(find_title, [method, *variants])] == [title, "first", "second"]
             assert CONSENSUS[Settings(consensus=rule).consensus].declared["trust"].default == factor
@@ -103,7 +103,7 @@ def test_an_imported_method_or_rule_follows_a_reload(tmp_path, monkeypatch):
 def test_a_method_follows_autoreload_in_a_kernel(tmp_path):
     nbclient = pytest.importorskip("nbclient")
     nbformat = pytest.importorskip("nbformat")
-    (tmp_path / "edited.py").write_text(MODULE.format(title="mine", factor=1.0))
+    (tmp_path / "edited.py").write_text(MODULE.format(title="mine", factor=1.0), "utf-8")
     cells = [
         "%load_ext autoreload\n%autoreload 2",
         "import os, pathlib, time, ddjax\nfrom edited import mine\npath = pathlib.Path('edited.py')",
@@ -165,5 +165,5 @@ def test_stored_work_refuses_other_random_numbers(function, tmp_path):
         finally:
             jax.config.update(name, former)
     (path,) = (tmp_path / "stored").glob("config.json" if function is ddjax.train else "sweep.json")
-    assert json.loads(path.read_text())["prng"].keys() >= OPTIONS.keys()
+    assert json.loads(path.read_text("utf-8"))["prng"].keys() >= OPTIONS.keys()
     function(**settings | more)

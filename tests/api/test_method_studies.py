@@ -107,11 +107,14 @@ def test_a_report_keeps_the_title_of_a_method_that_it_does_not_import(tmp_path):
     file = tmp_path / "titled.py"
     file.write_text(
         "import ddjax\n\n@ddjax.method(title='Plain GD')\ndef titled(s, net, step_size):\n"
-        "    return {'x': s.x - step_size * net.average(net.grad(s.x))}\n"
+        "    return {'x': s.x - step_size * net.average(net.grad(s.x))}\n",
+        "utf-8",
     )
     ddjax.train(algorithm="titled", include=file, models="linear", rounds=2, output_dir=tmp_path / "run")
     config = tmp_path / "run/config.json"
-    config.write_text(config.read_text().replace('"titled"', '"unknown"'))  # a name that this process does not know
+    config.write_text(
+        config.read_text("utf-8").replace('"titled"', '"unknown"'), "utf-8"
+    )  # a name that this process does not know
     assert [*ddjax.report(tmp_path / "run").table().index] == ["Plain GD"]
 
 

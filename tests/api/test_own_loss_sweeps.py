@@ -34,7 +34,7 @@ class Tagger(linen.Module):
 
 @pytest.mark.second_tier("integration")
 def test_a_sweep_selects_and_reports_by_a_metric_for_which_lower_is_better(tmp_path):
-    (tmp_path / "task.py").write_text(TASK)
+    (tmp_path / "task.py").write_text(TASK, "utf-8")
     results = ddjax.sweep(
         include=tmp_path / "task.py",
         dataset="tags",

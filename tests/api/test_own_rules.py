@@ -64,7 +64,7 @@ def test_the_limits_of_a_rule_are_built_in_rules_with_their_bytes_and_times_and_
 
 
 def test_an_included_rule_resumes_with_its_tables_and_mixers(tmp_path, capsys):
-    (tmp_path / "rules.py").write_text(RULE)
+    (tmp_path / "rules.py").write_text(RULE, "utf-8")
     flags = [f"--{name}={value}" for name, value in TINY.items()]
     flags += ["--include=rules.py", "--consensus=fading", "--decay=0.9", "--mixing=choco", "--eval_every=3"]
     assert call(*flags, "--output_dir=whole") == 0

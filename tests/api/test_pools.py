@@ -187,7 +187,7 @@ if __name__ == "__main__":
 
 @pytest.mark.second_tier("integration")
 def test_pools_take_a_method_and_return_a_run_or_its_divergence(tmp_path, launch):
-    (tmp_path / "pools.py").write_text(POOLS)
+    (tmp_path / "pools.py").write_text(POOLS, "utf-8")
     output, errors = launch([sys.executable, "pools.py"], cwd=tmp_path).communicate()
     assert output.count("try a smaller learning rate") == 2, errors
 

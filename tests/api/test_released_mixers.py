@@ -41,7 +41,7 @@ def test_built_in_mixers_and_compressors_keep_the_hashes_that_name_stored_runs(o
         name: [identify(value).digest, *(fingerprint(value) for fingerprint in earlier)]
         for name, value in objects["LIBRARY"].items()
     }
-    assert hashes == json.loads((unpacked(COMMIT) / "digests.json").read_text())
+    assert hashes == json.loads((unpacked(COMMIT) / "digests.json").read_text("utf-8"))
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ def make_objects(rate=0.01, fraction=0.5):
 
 
 def read_stored_versions():
-    return json.loads((unpacked(COMMIT) / "train/objects/config.json").read_text())["versions"]
+    return json.loads((unpacked(COMMIT) / "train/objects/config.json").read_text("utf-8"))["versions"]
 
 
 def continue_stored(call):

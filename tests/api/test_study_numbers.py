@@ -120,7 +120,7 @@ def test_a_flat_minimum_is_found_and_a_start_at_the_optimum_does_not_diverge():
 @pytest.mark.second_tier("integration")
 def test_linear_convergence_gets_its_rate_although_it_ends_in_rounding(tmp_path):
     result = study(dataset="quadratic:1:2:1:1", devices=4, rounds=5000, points=40, output_dir=tmp_path)
-    (curve,) = json.loads((tmp_path / "summary.json").read_text())["curves"]
+    (curve,) = json.loads((tmp_path / "summary.json").read_text("utf-8"))["curves"]
     for name in ("suboptimality", "gradient_norm_sq_mean"):
         assert curve["slopes"][name]["scale"] == "semi-log"
         assert curve["slopes"][name]["semi-log"]["value"] == pytest.approx(2 * np.log(0.9), rel=1e-3)
@@ -193,7 +193,7 @@ def test_a_study_with_derived_rounds_grows_by_seeds(tmp_path):
 @pytest.mark.parametrize(("name", "settings"), [("rates", {}), ("target", {"target_error": 1e-4, "weight_decay": 0.1})])
 def test_a_released_study_opens_and_grows(name, settings, tmp_path, recwarn):
     shutil.copytree(unpacked("ff833ea3") / "studies" / name, tmp_path, dirs_exist_ok=True)
-    (stored,) = json.loads((tmp_path / "summary.json").read_text())["curves"]
+    (stored,) = json.loads((tmp_path / "summary.json").read_text("utf-8"))["curves"]
     settings = settings | {"algorithm": "gradient_tracking", "dataset": "quadratic", "devices": 4, "learning_rate": 0.2}
     for seeds in (1, 2):
         last = study(**settings, points=5, seeds=seeds, output_dir=tmp_path).curves.query("round == 100")["objective"]
@@ -270,7 +270,7 @@ def test_a_large_sparse_file_trains_resumes_and_predicts_as_a_dense_one(tmp_path
     monkeypatch.setattr(choice, "_LARGE", 1)
     train(rounds=5, checkpoint_every=5, output_dir=tmp_path / "run")
     thin = train(rounds=10, output_dir=tmp_path / "run", resume=True)
-    assert "stay sparse" in (tmp_path / "run/config.json").read_text()
+    assert "stay sparse" in (tmp_path / "run/config.json").read_text("utf-8")
     assert thin.summary["loss"] == pytest.approx(dense.summary["loss"], rel=1e-5)
     pd.testing.assert_frame_equal(ddjax.load_run(tmp_path / "run").predict(path), dense.predict(path))
 

@@ -61,5 +61,7 @@ def test_no_other_warning_chooses_its_own_line():
     """The deprecated names and `build` are called directly by users, so a fixed `stacklevel` is right for them."""
     package = Path(ddjax.__file__).parent
     files = [path for path in package.rglob("*.py") if path.parent.name != "deprecated"]
-    direct = {path.name for path in files if "warnings.warn" in path.read_text().replace("warnings.warn_explicit", "")}
+    direct = {
+        path.name for path in files if "warnings.warn" in path.read_text("utf-8").replace("warnings.warn_explicit", "")
+    }
     assert direct <= {"experiment.py"}

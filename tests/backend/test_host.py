@@ -19,11 +19,11 @@ def linux(tmp_path, monkeypatch):
     monkeypatch.setattr(host.psutil, "virtual_memory", lambda: mock.Mock(available=100 * GIB, total=100 * GIB))
 
     def write(process, files):
-        (tmp_path / "process").write_text(process)
+        (tmp_path / "process").write_text(process, "utf-8")
         for name, text in files.items():
             path = tmp_path / "groups" / name
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(f"{text}\n")
+            path.write_text(f"{text}\n", "utf-8")
 
     return write
 

@@ -38,7 +38,7 @@ def in_this_process(monkeypatch):
 def test_what_a_run_leaves(tmp_path, capsys):
     output = tmp_path / "new" / "rows.json"
     assert call(*TINY, "--work=distillation", f"--output={output}") == 0
-    (row,) = json.loads(output.read_text())
+    (row,) = json.loads(output.read_text("utf-8"))
     assert list(output.parent.iterdir()) == [output]
     assert {name: row[name] for name in Case._fields} == {
         "runs_at_once": None,
@@ -69,7 +69,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
     assert printed.count("distillation") == 3  # in the row, in its forms, and in the legend
     # An existing file stays.
     assert call(*TINY, "--work=local_sgd", f"--output={output}") == 2
-    assert json.loads(output.read_text()) == [row]
+    assert json.loads(output.read_text("utf-8")) == [row]
 
 
 @pytest.mark.slow
@@ -79,7 +79,7 @@ def test_pairs_with_baselines(tmp_path, capsys):
     output = tmp_path / "rows.json"
     assert call(*TINY, "--work=local_sgd", "--baseline=torch,naive_jax", f"--output={output}") == 0
     assert "naive_jax takes" in capsys.readouterr().out
-    (row,) = json.loads(output.read_text())
+    (row,) = json.loads(output.read_text("utf-8"))
     assert row["topology"] is row["ratio_to_parts"] is None
     assert len(row["ratios_to_torch"]) == 2
     assert row["ratio_to_torch"] == pytest.approx(np.median(row["ratios_to_torch"]))
@@ -106,10 +106,10 @@ class Own(nn.Module):
 @pytest.mark.usefixtures("in_this_process")
 def test_an_included_module_runs_in_ddjax_and_in_pytorch(tmp_path):
     pytest.importorskip("torch")
-    (file := tmp_path / "own.py").write_text(OWN_MODEL)
+    (file := tmp_path / "own.py").write_text(OWN_MODEL, "utf-8")
     flags = "--work=local_sgd", f"--include={file}", "--models=Own", "--devices=1", "--baseline=torch"
     assert call(*TINY[2:], *flags, f"--output={tmp_path / 'rows.json'}") == 0
-    (row,) = json.loads((tmp_path / "rows.json").read_text())
+    (row,) = json.loads((tmp_path / "rows.json").read_text("utf-8"))
     assert row["ratio_to_torch"] > 0
     by_hand = 2 * 2 * (2 * 8 * 16 * 16 * 3 + 3 * 8 * 10)  # two images of 32×32×3
     assert row["flops_per_second"] * row["us_per_device_step"] / 1e6 == pytest.approx(by_hand)

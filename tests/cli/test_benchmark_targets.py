@@ -239,10 +239,10 @@ def test_rows_are_kept_and_compared(installed, monkeypatch, tmp_path, capsys):
     now = ROW | {"forms_picked": "for 1 chip", "refusal": None}
     monkeypatch.setattr(benchmark, "_run_jobs", lambda jobs, columns, output, include: [now])
     kept = tmp_path / "kept.json"
-    kept.write_text("an older one")
+    kept.write_text("an older one", "utf-8")
     flags = ["--target=v5e:1", "--work=distillation", "--models=linear", "--devices=4", f"--output={tmp_path / 'new'}"]
     assert call(*flags, f"--save={kept}") == 0
-    assert json.loads(kept.read_text()) == [now]
+    assert json.loads(kept.read_text("utf-8")) == [now]
     assert call(*flags, f"--compare={kept}") == 0
     assert "no row is worse" in capsys.readouterr().out
     now["kernels"] = 31
@@ -282,7 +282,7 @@ def test_mistakes_are_one_line(flags, says, installed, monkeypatch, tmp_path, ca
 
 def test_a_baseline_without_the_rows_is_refused(installed, tmp_path, capsys):
     kept = tmp_path / "kept.json"
-    kept.write_text(json.dumps([ROW]))
+    kept.write_text(json.dumps([ROW]), "utf-8")
     assert call("--target=v5e:1", "--devices=8", f"--compare={kept}", f"--output={tmp_path / 'rows.json'}") == 2
     assert "none of the rows to compare" in capsys.readouterr().err
 
@@ -326,7 +326,7 @@ def test_a_measured_evaluation(tmp_path):
     output = tmp_path / "rows.json"
     flags = ["--models=linear", "--devices=4", "--repeats=2", "--seconds=0.001", "--test_examples=50"]
     assert call("--work=evaluation", *flags, f"--output={output}") == 0
-    (row,) = json.loads(output.read_text())
+    (row,) = json.loads(output.read_text("utf-8"))
     assert row["test_examples"] == 50
     assert row["us_per_device_step"] > 0
     assert row["ratio_to_torch"] is row["ratio_to_parts"] is row["topology"] is None
@@ -348,7 +348,7 @@ def test_tpus_are_compiled_for(optimized, tmp_path, capfd):
     assert printed[0].startswith("target")
     assert [line.split()[:2] for line in printed[1:3]] == [["v5e:4", "distillation"], ["v5e:4", "evaluation"]]
     assert all(len(line) <= 120 for line in printed)
-    distillation, evaluation = json.loads(output.read_text())
+    distillation, evaluation = json.loads(output.read_text("utf-8"))
     assert distillation["fits"]
     assert evaluation["fits"]
     # Mixing exchanges 640 soft decisions per device twice; shards also agree on whether to continue.
@@ -366,7 +366,7 @@ def test_tpus_are_compiled_for(optimized, tmp_path, capfd):
     output = tmp_path / "refused.json"
     flags = ["--models=mlp", "--devices=65536", "--examples_per_device=20"]
     assert call("--target=v5e:1", "--work=local_sgd", *flags, f"--output={output}") == 0
-    (row,) = json.loads(output.read_text())
+    (row,) = json.loads(output.read_text("utf-8"))
     assert not row["fits"]
     assert "RESOURCE_EXHAUSTED" in row["refusal"]
     assert row["temporary_bytes"] is None
@@ -378,6 +378,6 @@ def test_tpus_are_compiled_for(optimized, tmp_path, capfd):
 def test_a_batch_on_a_tpu_holds_the_models_of_each_run_but_the_data_once(optimized, tmp_path):
     flags = ["--target=v5e:1", "--work=dsgd", "--models=linear", "--devices=64", "--runs_at_once=8"]
     assert call(*flags, f"--output={tmp_path / 'rows.json'}") == 0
-    (row,) = json.loads((tmp_path / "rows.json").read_text())
+    (row,) = json.loads((tmp_path / "rows.json").read_text("utf-8"))
     needed = 4 * 784 * 64 * (100 + 8 * 10)
     assert needed < row["held_bytes"] < 2 * needed

@@ -146,7 +146,7 @@ def test_the_flag_of_another_tool_gets_a_suggestion(call):
     ids=["sweep", "advise", "report"],
 )
 def test_output_dir_overrides_a_flag_file_but_not_another_flag(fields, name, tmp_path):
-    (tmp_path / "mine.flags").write_text(f"--{name}=first")
+    (tmp_path / "mine.flags").write_text(f"--{name}=first", "utf-8")
     parsed = parse_command_line(fields(), ["ddjax", f"--flagfile={tmp_path}/mine.flags", "--output_dir=second"])
     assert parsed.values[name] == "second"
     with pytest.raises(InputError, match=f"--{name} and --output_dir name different folders"):

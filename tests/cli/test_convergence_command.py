@@ -31,7 +31,7 @@ def call(*flags):
 
 
 def summary_of(folder):
-    return json.loads((folder / "summary.json").read_text())
+    return json.loads((folder / "summary.json").read_text("utf-8"))
 
 
 def curves_of(folder):
@@ -39,7 +39,7 @@ def curves_of(folder):
 
 
 def table(path):
-    with path.open() as file:
+    with path.open(encoding="utf-8") as file:
         return list(csv.DictReader(file))
 
 
@@ -84,7 +84,7 @@ def test_least_squares_ends_where_theory_says(tmp_path, monkeypatch, capsys):
     largest = max(float(row["gradient_norm_sq"]) for row in each[:8])
     assert largest == float(rows[0]["gradient_norm_sq_max"])
     assert len({path.stem for path in out.glob("*.png")}) == len({path.stem for path in out.glob("*.pdf")}) > 5
-    page = (out / "summary.md").read_text()
+    page = (out / "summary.md").read_text("utf-8")
     assert "scripts/convergence.py --devices=8" in page
     assert all((out / name).exists() for name in re.findall(r"\]\((.*?)\)", page))
     (over,) = (group for group in summary_of(out)["dependence"] if "gradient" in group["label"])
@@ -162,7 +162,7 @@ def test_algorithms_side_by_side(tmp_path):
     assert found["server_distillation"]["final"]["consensus_error"] == pytest.approx([0, 0], abs=1e-12)
     assert found["local"]["final"]["consensus_error"] == [None, None]
     assert [len(curve["endpoints"]) for curve in found.values()] == [2] * 5
-    page = (out / "summary.md").read_text()
+    page = (out / "summary.md").read_text("utf-8")
     assert all(f"| {name} |" in page for name in found)
 
 
@@ -222,7 +222,7 @@ def test_laws_hold_where_their_conditions_do():
 
 
 def test_a_folder_that_holds_something_is_left_alone(tmp_path, capsys):
-    (tmp_path / "mine.txt").write_text("precious")
+    (tmp_path / "mine.txt").write_text("precious", "utf-8")
     assert call("--devices=4", f"--output_dir={tmp_path}") == 2
     assert "is not empty" in capsys.readouterr().err
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]

@@ -31,14 +31,14 @@ def models(tmp_path_factory):
     folder = tmp_path_factory.mktemp("models")
     torch.manual_seed(0)
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "the", "and", "cat", "dog"]
-    (folder / "vocab.txt").write_text("\n".join(words))
+    (folder / "vocab.txt").write_text("\n".join(words), "utf-8")
     text = transformers.BertModel(transformers.BertConfig(vocab_size=len(words), **SMALL))
     text.save_pretrained(folder / "text")
     transformers.BertTokenizer(str(folder / "vocab.txt")).save_pretrained(folder / "text")
     parts = [{"type": f"sentence_transformers.models.{name}", "path": name} for name in ("Pooling", "Normalize")]
-    (folder / "text/modules.json").write_text(json.dumps(parts))
+    (folder / "text/modules.json").write_text(json.dumps(parts), "utf-8")
     (folder / "text/Pooling").mkdir()
-    (folder / "text/Pooling/config.json").write_text(json.dumps({"pooling_mode_mean_tokens": True}))
+    (folder / "text/Pooling/config.json").write_text(json.dumps({"pooling_mode_mean_tokens": True}), "utf-8")
     image = transformers.Dinov2Model(transformers.Dinov2Config(image_size=28, patch_size=14, **SMALL))
     with torch.no_grad():
         for tensor in image.parameters():  # so large that the features depend on the pixels
@@ -130,7 +130,7 @@ def test_networks_of_a_file_and_mistakes(tmp_path, models, capsys):
     pixels, y = RNG.integers(0, 256, (6, 32, 32, 3), np.uint8), np.arange(6) % 2
     np.savez(tmp_path / "images", x_train=pixels, y_train=y, x_test=pixels, y_test=y)
     np.savez(tmp_path / "rows", x_train=pixels[:, 0, 0], y_train=y, x_test=pixels[:, 0, 0], y_test=y)
-    (tmp_path / "net.py").write_text(NETWORKS)
+    (tmp_path / "net.py").write_text(NETWORKS, "utf-8")
     (tmp_path / "new").mkdir()
     images, flags = tmp_path / "images.npz", (f"--include={tmp_path}/net.py", f"--output={tmp_path}/new/features.npz")
     assert compute("Stop", images, *flags) == 130
@@ -155,7 +155,9 @@ def test_networks_of_a_file_and_mistakes(tmp_path, models, capsys):
 @pytest.mark.second_tier("integration")
 def test_each_model_reads_its_own_tokens(tmp_path, models):
     shutil.copytree(models / "text", models / "other")
-    (tmp_path / "vocab.txt").write_text("\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "dog", "cat", "a"]))
+    (tmp_path / "vocab.txt").write_text(
+        "\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "dog", "cat", "a"]), "utf-8"
+    )
     transformers.BertTokenizer(str(tmp_path / "vocab.txt")).save_pretrained(models / "other")
     y = np.arange(24) % 2
     np.savez(tmp_path / "texts", x_train=TEXTS * 4, y_train=y, x_test=TEXTS, y_test=y[:6])

@@ -100,21 +100,21 @@ def test_flag_files_of_ddjax_are_found_by_name_from_any_folder():
         assert all(other == first for other in others)
     with pytest.raises(InputError, match="did you mean 'ring16'"):
         expand_flag_files(["--flagfile=rign16"])
-    with pytest.raises(InputError, match=r"'mine.flags' cannot be read: No such file"):
+    with pytest.raises(InputError, match=r"'mine.flags' cannot be read: (No such file|File not found)"):
         expand_flag_files(["--flagfile=mine.flags"])
 
 
 @pytest.mark.parametrize("name", ["ring16", "ring16.flags"])
 def test_a_users_file_of_that_name_wins(name):
     Path("sizes").mkdir()  # a folder is no file
-    Path(name).write_text("--rounds=7")
+    Path(name).write_text("--rounds=7", "utf-8")
     assert expand_flag_files(["--flagfile=ring16"]) == ["--rounds=7"]
     assert "--devices=8,32,128,512,1024" in expand_flag_files(["--flagfile=sizes"])
 
 
 def test_a_file_names_another_file_beside_it(folder, monkeypatch):
-    (folder / "base.flags").write_text("--rounds=7")
-    (folder / "more.flags").write_text("--flagfile=base.flags --include=mine.py --include=missing.py")
+    (folder / "base.flags").write_text("--rounds=7", "utf-8")
+    (folder / "more.flags").write_text("--flagfile=base.flags --include=mine.py --include=missing.py", "utf-8")
     (folder / "mine.py").touch()
     assert expand_flag_files(["--flagfile=more.flags"]) == ["--rounds=7", "--include=mine.py", "--include=missing.py"]
     (folder / "elsewhere").mkdir()

@@ -25,7 +25,7 @@ def test_the_folder_works_from_another_one(tmp_path, monkeypatch, capsys):
     folder = tmp_path / "papers/rare_sgd"
     printed = capsys.readouterr().out
     for path in folder.iterdir():
-        text = path.read_text()
+        text = path.read_text("utf-8")
         assert "roximal" not in text, path
         for number, line in enumerate(text.splitlines(), 1):
             assert ("TODO" in line) == (f"  {path.name}:{number} " in printed), line
@@ -59,8 +59,10 @@ def test_the_method_is_the_algorithm_of_the_manual():
                 node.annotation = None
         return ast.unparse(function)
 
-    (manual,) = re.findall(r"```python\n# proximal_dsgd\.py\n(.*?)```", (ROOT / "docs/extending.md").read_text(), re.S)
-    assert method((new._TEMPLATE / "proximal_dsgd.py").read_text()) == method(manual)
+    (manual,) = re.findall(
+        r"```python\n# proximal_dsgd\.py\n(.*?)```", (ROOT / "docs/extending.md").read_text("utf-8"), re.S
+    )
+    assert method((new._TEMPLATE / "proximal_dsgd.py").read_text("utf-8")) == method(manual)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,7 @@ def test_the_method_is_the_algorithm_of_the_manual():
 )
 def test_titles_make_names(tmp_path, title, name):
     assert write(f"{tmp_path}/{title}") == 0
-    compile((tmp_path / name / f"{name}.py").read_text(), name, "exec")
+    compile((tmp_path / name / f"{name}.py").read_text("utf-8"), name, "exec")
 
 
 @pytest.mark.parametrize(

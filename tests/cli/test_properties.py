@@ -293,8 +293,8 @@ def test_a_command_line_is_run_or_refused(flags):
             assert not (run / "summary.json").exists()
             return
         assert code == 0, error
-        summary = json.loads((run / "summary.json").read_text())
-        config = json.loads((run / "config.json").read_text())
+        summary = json.loads((run / "summary.json").read_text("utf-8"))
+        config = json.loads((run / "config.json").read_text("utf-8"))
         assert config["data"]["digest"]
         assert summary["rounds"] == config["flags"]["rounds"]
         assert not list(run.glob(".*"))
@@ -317,7 +317,7 @@ ENCODINGS = ["utf-8", "utf-8-sig", "utf-16", "latin-1"]
 )
 def test_a_flag_file_is_read_or_refused(lines, encoding, tail):
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        Path("other.flags").write_text("--seed=3\n")
+        Path("other.flags").write_text("--seed=3\n", "utf-8")
         Path("this.flags").write_bytes("\n".join([*lines, ""]).encode(encoding, "replace") + tail)
         try:
             given = parse_command_line(KNOWN, ["train.py", "--flagfile=this.flags"])
@@ -338,7 +338,7 @@ def test_the_opening_lines_name_what_was_understood(tmp_path, capsys):
         f"{i},{'?' if i == 3 else i % 7},{'Bern' if i % 2 else 'Basel'},{i},{'yes' if i % 3 else 'no'}"
         for i in range(60)
     ]
-    (tmp_path / "t.csv").write_text("\n".join([*lines, lines[1]]))
+    (tmp_path / "t.csv").write_text("\n".join([*lines, lines[1]]), "utf-8")
     settings = Settings(
         dataset=str(tmp_path / "t.csv"), target_column="y", ignore_columns="junk+id", devices=2, reference_batch_size=4
     )

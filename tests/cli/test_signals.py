@@ -128,7 +128,7 @@ def test_a_command_that_is_stuck_still_ends_with_the_code_of_its_signal(launch):
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no device that is always full")
 def test_a_full_output(tmp_path, monkeypatch, capsys):
     out = tmp_path / "run"
-    with open("/dev/full", "w") as full:
+    with open("/dev/full", "w", encoding="utf-8") as full:
         monkeypatch.setattr(sys, "stdout", full)
         assert call(*SMALL, "--rounds=5", "--reference_batch_size=0", f"--output_dir={out}") == 0
     said = "train.py: stdout cannot be written to (No space left on device); continuing without it\n"

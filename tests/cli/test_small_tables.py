@@ -30,7 +30,7 @@ def test_a_missing_value_costs_one_row(tmp_path):
     for name, sign in (("clean", f"{a[7]}"), ("question", "?")):
         lines = [f"{sign if n == 7 else a[n]},{b[n]},{2 * a[n] - b[n]}" for n in range(400)]
         path = tmp_path / f"{name}.csv"
-        path.write_text("\n".join(["a,b,y", *lines]))
+        path.write_text("\n".join(["a,b,y", *lines]), "utf-8")
         flags = [f"--dataset={path}", "--target_column=y", "--rounds=600", "--eval_every=600"]
         found[name] = float(trained(tmp_path, name, *flags)[-1]["mse_mean"])
     assert found["clean"] < 1e-3
@@ -44,7 +44,7 @@ def test_rare_columns_do_not_blow_up(tmp_path):
     dummies[np.arange(12) * 40, np.arange(12)] = 1
     lines = [f"{a[n]},{','.join(map(str, dummies[n]))},{a[n] + 0.01 * n / 500}" for n in range(500)]
     path = tmp_path / "rare.csv"
-    path.write_text("\n".join([f"a,{','.join(f'd{n}' for n in range(12))},y", *lines]))
+    path.write_text("\n".join([f"a,{','.join(f'd{n}' for n in range(12))},y", *lines]), "utf-8")
     found = trained(tmp_path, "rare", f"--dataset={path}", "--target_column=y", "--rounds=400", "--eval_every=400")
     assert float(found[-1]["mse_max"]) < 0.02
 
@@ -53,7 +53,7 @@ def test_a_small_table_trains_with_the_default_flags(tmp_path):
     """The reference minibatch is at most the reference set, and the step size fits the data."""
     a = 1000 * RNG.normal(size=40)
     path = tmp_path / "small.csv"
-    path.write_text("\n".join(["a,y", *(f"{value},{3 * value + 7}" for value in a)]))
+    path.write_text("\n".join(["a,y", *(f"{value},{3 * value + 7}" for value in a)]), "utf-8")
     out = tmp_path / "run"
     assert call("--devices=4", f"--dataset={path}", "--target_column=y", "--rounds=300", f"--output_dir={out}") == 0
     assert summary(out)["mse_mean"] < 0.1
@@ -71,7 +71,7 @@ def test_results_do_not_depend_on_what_draws(tmp_path, monkeypatch, capsys):
     assert (out / "network.png").exists()
     assert summary(out)["rounds"] == 60
     style = tmp_path / "matplotlibrc"
-    style.write_text("text.usetex: True\n")
+    style.write_text("text.usetex: True\n", "utf-8")
     environment = os.environ | {"MATPLOTLIBRC": str(style), "MPLBACKEND": "nowhere"}
     command = [sys.executable, "-m", "ddjax", "plots", out / "learning_curves.png", out]
     subprocess.run(command, env=environment, check=True)

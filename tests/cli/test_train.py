@@ -37,7 +37,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
         "links.csv",
         "models",
     }
-    config = json.loads((out / "config.json").read_text())
+    config = json.loads((out / "config.json").read_text("utf-8"))
     assert config["flags"]["seed"] == 3
     assert config["flags"]["consensus"] == "gradient"
     assert config["backend"]
@@ -73,7 +73,7 @@ def test_a_mixed_network_has_a_column_for_each_model(tmp_path):
 
 
 def links(folder):
-    with (folder / "links.csv").open() as file:
+    with (folder / "links.csv").open(encoding="utf-8") as file:
         return list(csv.DictReader(file))
 
 
@@ -150,7 +150,7 @@ def test_combinations_run_and_their_links_add_up_to_what_the_tables_say(tmp_path
     assert max(sent[n] for n in devices) == int(last["bytes_sent_max"])
     assert max(received[n] for n in devices) == int(last["bytes_received_max"])
     assert sum(sent[n] for n in devices) / len(devices) == float(last["bytes_sent_per_device"])
-    run = read_run(out, json.loads((out / "config.json").read_text())["flags"])
+    run = read_run(out, json.loads((out / "config.json").read_text("utf-8"))["flags"])
     assert len(graph_figure(run, "system").axes) == 4  # three evaluations and the scale of their colours
 
 
@@ -268,14 +268,14 @@ def test_a_mistake_is_one_line_and_exit_code_2(tmp_path, monkeypatch, capsys, fl
 def test_nothing_is_overwritten(tmp_path, capsys):
     out = tmp_path / "run"
     out.mkdir()
-    (out / "mine.txt").write_text("precious")
+    (out / "mine.txt").write_text("precious", "utf-8")
     assert call(*FAST, f"--output_dir={out}") == 2
     assert "not empty; name a new one, or continue with --resume" in capsys.readouterr().err
     assert call(*FAST, f"--output_dir={out}", "--resume") == 2
     assert "no run to resume" in capsys.readouterr().err
     assert call(*FAST, f"--output_dir={out / 'mine.txt'}") == 2
     assert [path.name for path in out.iterdir()] == ["mine.txt"]
-    assert (out / "mine.txt").read_text() == "precious"
+    assert (out / "mine.txt").read_text("utf-8") == "precious"
 
 
 @pytest.fixture(scope="module")
@@ -310,8 +310,8 @@ def test_a_changed_flag_is_not_mixed_in(tmp_path, capsys, finished, flags, messa
 def changed(finished, out, **flags):
     """A copy of a run, as if it had had other flags."""
     shutil.copytree(finished, out)
-    config = json.loads((out / "config.json").read_text())
-    (out / "config.json").write_text(json.dumps(config | {"flags": config["flags"] | flags}))
+    config = json.loads((out / "config.json").read_text("utf-8"))
+    (out / "config.json").write_text(json.dumps(config | {"flags": config["flags"] | flags}), "utf-8")
     return out
 
 

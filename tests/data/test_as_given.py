@@ -57,7 +57,9 @@ def test_examples_come_back_as_they_were_given(data):
 
 
 def test_the_labels_of_a_table_keep_their_numbers(tmp_path):
-    (tmp_path / "table.csv").write_text("a,y\n" + "".join(f"{100 * row},{label}\n" for row, label in enumerate(Y)))
+    (tmp_path / "table.csv").write_text(
+        "a,y\n" + "".join(f"{100 * row},{label}\n" for row, label in enumerate(Y)), "utf-8"
+    )
     dataset = ddjax.load_dataset(tmp_path / "table.csv", target_column="y", as_given=True, needs_test_set=False)
     problem = ddjax.make_problem(dataset, np.ones((1, 1)), partition="iid", reference_source="none")
     np.testing.assert_array_equal(problem.x_test[:, 0] // 100 % 2 * 3 + 2, problem.y_test)

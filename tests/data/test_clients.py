@@ -58,14 +58,14 @@ def test_a_client_without_examples_is_named():
 @pytest.mark.parametrize("form", ["arrays", "table"])
 def test_indices_count_the_rows_of_the_file(form, seed, tmp_path):
     parts = [part[:25].tolist() for part in THIRDS]
-    (tmp_path / "split.json").write_text(json.dumps(parts))
+    (tmp_path / "split.json").write_text(json.dumps(parts), "utf-8")
     data = {"dataset": (X, Y)} if form == "arrays" else {"dataset": pd.DataFrame(X).assign(y=Y), "target_column": "y"}
     problem, _ = prepare(**data, devices=3, partition=f"indices:{tmp_path}/split.json", seed=seed)
     assert held(problem) == [{*part} for part in parts]
 
 
 def test_a_file_that_lists_every_row_loses_only_the_test_set(tmp_path):
-    (tmp_path / "split.json").write_text(json.dumps([part.tolist() for part in THIRDS]))
+    (tmp_path / "split.json").write_text(json.dumps([part.tolist() for part in THIRDS]), "utf-8")
     problem, metadata = prepare(dataset=(X, Y), devices=3, partition=f"indices:{tmp_path}/split.json")
     assert_within(problem, THIRDS)
     assert (len(problem.y), len(problem.y_test), len(problem.reference)) == (96, 24, 0)

@@ -273,7 +273,7 @@ HOUSES = [("A", 10.0, "x"), ("B", 20.0, ""), ("A", None, "y"), ("", 60.0, "x"), 
 
 
 def write_csv(path, rows, head="area,size,kind"):
-    path.write_text("\n".join([head, *(",".join("" if v is None else str(v) for v in row) for row in rows)]))
+    path.write_text("\n".join([head, *(",".join("" if v is None else str(v) for v in row) for row in rows)]), "utf-8")
     return str(path)
 
 

@@ -74,14 +74,14 @@ def indices(x):
 
 
 def write_json(content):
-    Path("a.json").write_text(json.dumps(content))
+    Path("a.json").write_text(json.dumps(content), "utf-8")
 
 
 NAMED = {"client_10": PARTS[2], "client_0": PARTS[0], "client_2": PARTS[1]}
 HOLDERS = [next((n for n, part in enumerate(PARTS) if row in part), -1) for row in range(40)]
 FORMS = {
-    "lists.json": lambda path: path.write_text(json.dumps(PARTS)),
-    "names.json": lambda path: path.write_text(json.dumps(NAMED)),
+    "lists.json": lambda path: path.write_text(json.dumps(PARTS), "utf-8"),
+    "names.json": lambda path: path.write_text(json.dumps(NAMED), "utf-8"),
     "sets.pkl": lambda path: path.write_bytes(pickle.dumps({n: set(np.array(p)) for n, p in enumerate(PARTS)}, 2)),
     "floats.pkl": lambda path: path.write_bytes(pickle.dumps([np.array(part, float) for part in PARTS], 5)),
     "default.pkl": lambda path: path.write_bytes(pickle.dumps(collections.defaultdict(list, NAMED))),
@@ -90,8 +90,8 @@ FORMS = {
     "holders.npy": lambda path: np.save(path, HOLDERS),
     "arrays.npz": lambda path: np.savez(path, **NAMED),
     "holders.npz": lambda path: np.savez(path, device=HOLDERS),
-    "lines.txt": lambda path: path.write_text("".join(" ".join(map(str, part)) + "\n" for part in PARTS)),
-    "holders.csv": lambda path: path.write_text("\n".join(map(str, HOLDERS))),
+    "lines.txt": lambda path: path.write_text("".join(" ".join(map(str, part)) + "\n" for part in PARTS), "utf-8"),
+    "holders.csv": lambda path: path.write_text("\n".join(map(str, HOLDERS)), "utf-8"),
 }
 
 
@@ -166,7 +166,7 @@ def test_new_devices_local_tests_and_repeated_examples():
 def test_mistakes_in_a_file_are_named(name, content, message):
     with pytest.raises(InputError, match=r"there is no file|torch.load"):
         divide(name)
-    Path(name).write_text(content)
+    Path(name).write_bytes(content.encode())
     with pytest.raises(InputError, match=message):
         divide(name)
 

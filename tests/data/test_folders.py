@@ -82,7 +82,7 @@ def test_the_stages_of_leafs_script_are_not_read_twice(tmp_path):
     content = json.dumps({"users": ["ann"], "user_data": {"ann": {"x": [[1, 2]] * 6, "y": [0, 1] * 3}}})
     for folder in ("all_data", "sampled_data", "train", "test"):
         (tmp_path / folder).mkdir()
-        (tmp_path / folder / "all_data_0.json").write_text(content)
+        (tmp_path / folder / "all_data_0.json").write_text(content, "utf-8")
         if folder == "sampled_data":
             with pytest.raises(InputError, match="in several folders"):
                 load_dataset(tmp_path)

@@ -271,8 +271,10 @@ def test_other_reference_data_are_looked_at():
 def test_a_table_of_reference_data_has_the_columns_that_devices_have(tmp_path, head, cities, said):
     """Targets and owners may be missing; columns and categories are matched by name."""
     here, there = tmp_path / "here.csv", tmp_path / "there.csv"
-    here.write_text("owner,age,city,label\n" + "".join(f"{i % 4},{i},{'xy'[i % 2]},{i % 3}\n" for i in range(90)))
-    with there.open("w") as file:
+    here.write_text(
+        "owner,age,city,label\n" + "".join(f"{i % 4},{i},{'xy'[i % 2]},{i % 3}\n" for i in range(90)), "utf-8"
+    )
+    with there.open("w", encoding="utf-8") as file:
         print(head, file=file)
         for i in range(40):
             city = cities[i % len(cities)]

@@ -46,7 +46,7 @@ def write_images(name, numbers=ALL):
 
 
 def write_rows(name, header, row, numbers=ALL):
-    place(name).write_text(header + "\n" + "\n".join(fill(row, n) for n in numbers))
+    place(name).write_text(header + "\n" + "\n".join(fill(row, n) for n in numbers), "utf-8")
 
 
 def assert_examples(data, test=None):
@@ -243,7 +243,7 @@ def test_files_of_numbers_are_signals(suffix, options):
         new = read_new_examples(spec, metadata, ReadOptions()).x[0]
         assert any(np.allclose(new, x) for x in problem.x_test)
     np.testing.assert_array_equal(read_reference("d", data).x_train, data.x_train)
-    place(f"test/ant/21.{suffix}").write_text("1 2\n3 4\n5 x\n")
+    place(f"test/ant/21.{suffix}").write_text("1 2\n3 4\n5 x\n", "utf-8")
     with pytest.raises(InputError, match="line 3 has 'x'"):
         load_dataset("d/{split}/{label}/*")
 
@@ -277,7 +277,7 @@ def test_texts_are_the_same_in_any_layout():
     texts = [fill('"Note {n} says that it is a {c}', n) for n in order]
     expected = load_dataset(pd.DataFrame({"text": texts, "label": [CLASSES[n % 3] for n in order]}))
     for n, text in zip(order, texts, strict=True):
-        place(fill("posts/{c}/{n}", n)).write_text(text)
+        place(fill("posts/{c}/{n}", n)).write_text(text, "utf-8")
     write_rows("quotes.tsv", "label\ttext", '{c}\t"Note {n} says that it is a {c}', order)
     write_rows("two.csv", "title,body,label", '"""Note {n}",says that it is a {c},{c}', order)
     for path, options in {"posts": {}, "quotes.tsv": {}, "two.csv": {"input_key": "title+body"}}.items():
@@ -301,7 +301,7 @@ def test_an_arff_file_is_named():
 
 def test_signals_with_their_channels_in_another_order_are_refused():
     for n in ALL:
-        place(fill("{s}/{c}/{n}.csv", n)).write_text(("y,x" if n in TEST else "x,y") + f"\n1,2\n3,{n}\n")
+        place(fill("{s}/{c}/{n}.csv", n)).write_text(("y,x" if n in TEST else "x,y") + f"\n1,2\n3,{n}\n", "utf-8")
     message = "has the columns y, x, but other signals have x, y"
     with pytest.raises(InputError, match=message):
         load_dataset("d/{split}/{label}/*.csv")
@@ -325,7 +325,7 @@ def test_a_pattern_warns_of_pooled_splits_and_of_labels_that_it_cuts_off():
 @pytest.mark.parametrize("name", ["{n}.3fa85f64", "{n}.2003-12-18.0A1B2C3D4E5F60718293A4B5C6D7E8F9"])
 def test_the_name_of_a_text_may_end_in_a_checksum(name):
     for n in ALL:
-        place(fill("{s}/{c}/" + name, n)).write_text("Subject: a few words")
+        place(fill("{s}/{c}/" + name, n)).write_text("Subject: a few words", "utf-8")
     data = load_dataset("d")
     assert data.tokens
     assert len(data.y_train) + len(data.y_test) == len(ALL)
@@ -336,5 +336,5 @@ def test_images_that_json_lines_name_are_not_reported_as_unread():
         Image.new("L", (8, 8)).save(place(f"{n}.png"))
     rows = pd.DataFrame({"file_name": [f"{n}.png" for n in ALL], "label": [n % 2 for n in ALL]})
     rows.to_json(place("metadata.jsonl"), orient="records", lines=True)
-    place("notes.md").write_text("Our photos.")
+    place("notes.md").write_text("Our photos.", "utf-8")
     assert "files that are not read (1): notes.md" in load_dataset("d").notes

@@ -79,7 +79,7 @@ def test_a_released_run_reads_its_loaders_as_it_began(tmp_path):
     def resume(dataset):
         return Settings(**restore_loaders({"dataset": dataset, "output_dir": tmp_path, "resume": True}))
 
-    (tmp_path / "config.json").write_text(json.dumps({"flags": {"batch_size": 16}}))
+    (tmp_path / "config.json").write_text(json.dumps({"flags": {"batch_size": 16}}), "utf-8")
     loader = Parity(EXAMPLES, 2, sampler=ROWS, drop_last=True)
     assert resume(loader).dataset == Settings(dataset=Subset(EXAMPLES, sorted(ROWS))).dataset
     assert {resume(clients(*sizes)).batch_size for sizes in ((10, 40), (4, 8))} == {16}

@@ -57,7 +57,7 @@ def describe(data):
 )
 def test_the_classes_are_found_on_any_level(tmp_path, patterns, owners, tests):
     write_photos(tmp_path, *patterns.split())
-    (tmp_path / "README.txt").write_text("Photos.")
+    (tmp_path / "README.txt").write_text("Photos.", "utf-8")
     data = load_dataset(tmp_path)
     assert_labels_match(data)
     assert owners in (data.owners, len(data.owners))
@@ -150,11 +150,11 @@ def test_a_folder_of_texts_equals_its_table(tmp_path):
 
 @pytest.mark.parametrize("row", ["{y},{n},.5", "{y} {n}  .5 ", "class {y},{n},.5", "{y},{n},name{n}x"])
 def test_a_table_without_a_header_loses_no_row(tmp_path, row):
-    (tmp_path / "uci.data").write_text("\n".join(row.format(y=n % 2, n=n + 5) for n in range(20)))
+    (tmp_path / "uci.data").write_text("\n".join(row.format(y=n % 2, n=n + 5) for n in range(20)), "utf-8")
     options = {"target_column": "1", "ignore_columns": "3"}
     data = load_dataset(tmp_path / "uci.data", **options)
     assert sorted([*data.x_train[:, 0], *data.x_test[:, 0]]) == [*range(5, 25)]
-    (tmp_path / "new.data").write_text("7,.5\n")
+    (tmp_path / "new.data").write_text("7,.5\n", "utf-8")
     assert read_new_examples(tmp_path / "new.data", describe(data), ReadOptions(**options)).x.tolist() == [[7]]
     with pytest.raises(InputError, match="has no header"):
         load_dataset(tmp_path / "uci.data")
@@ -167,7 +167,7 @@ def test_the_archives_of_medmnist_and_leaf(tmp_path):
     np.testing.assert_equal(load_dataset(tmp_path / "med.npz")[:4], (x, y, x[:2], y[:2]))
 
     def load_leaf(x, y):
-        (tmp_path / "leaf.json").write_text(json.dumps({"users": ["a"], "user_data": {"a": {"x": x, "y": y}}}))
+        (tmp_path / "leaf.json").write_text(json.dumps({"users": ["a"], "user_data": {"a": {"x": x, "y": y}}}), "utf-8")
         return load_dataset(tmp_path / "leaf.json", needs_test_set=False)
 
     np.testing.assert_array_equal(load_leaf((x.reshape(10, -1) / 256).tolist(), y.tolist()).x_train, x / 256)

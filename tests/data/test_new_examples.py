@@ -155,10 +155,10 @@ def test_images(tmp_path):
 def test_lines_of_libsvm(tmp_path):
     """Columns begin at 0, which the new lines do not show."""
     lines = [f"{row % 2} {row % 3}:1 3:{row}" for row in range(20)]
-    (tmp_path / "a.libsvm").write_text("\n".join(lines))
-    (tmp_path / "a.libsvm.t").write_text("\n".join(lines[:6]))
+    (tmp_path / "a.libsvm").write_text("\n".join(lines), "utf-8")
+    (tmp_path / "a.libsvm.t").write_text("\n".join(lines[:6]), "utf-8")
     metadata, x_test = learned(tmp_path / "a.libsvm", tmp_path / "a.libsvm.t")
-    (tmp_path / "new.libsvm").write_text("\n".join([lines[1], "0 3:2 7:5"]))
+    (tmp_path / "new.libsvm").write_text("\n".join([lines[1], "0 3:2 7:5"]), "utf-8")
     examples = read_new_examples(tmp_path / "new.libsvm", metadata, ReadOptions())
     again = read_new_examples(tmp_path / "a.libsvm.t", metadata, ReadOptions())
     assert same_rows(again.x, x_test)

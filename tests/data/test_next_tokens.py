@@ -38,10 +38,10 @@ def test_tables_and_archives_give_the_same_examples(tmp_path):
 
 def test_a_folder_of_texts_has_an_owner_for_each_file(tmp_path):
     long = " ".join(f"w{number % 70}" for number in range(100))
-    (tmp_path / "ann.txt").write_text(f"{long}\n")
+    (tmp_path / "ann.txt").write_text(f"{long}\n", "utf-8")
     with gzip.open(tmp_path / "bob.txt.gz", "wt") as file:
         file.write("\n\n".join(SENTENCES))
-    (tmp_path / "test.txt").write_text("W1 w2!")
+    (tmp_path / "test.txt").write_text("W1 w2!", "utf-8")
     dataset = ddjax.load_dataset(str(tmp_path), task="next_token")
     assert dataset.owners == ("ann", "bob")
     parts = words(dataset, dataset.x_train[:3], dataset.y_train[:3])
@@ -100,6 +100,6 @@ def test_next_tokens_are_no_classes_of_texts(choice):
 
 
 def test_texts_without_a_task_are_no_table(tmp_path):
-    (tmp_path / "a.txt").write_text("the cat saw the dog and the dog saw the cat\nand so on\n")
+    (tmp_path / "a.txt").write_text("the cat saw the dog and the dog saw the cat\nand so on\n", "utf-8")
     with pytest.raises(InputError, match="texts without labels, add --task=next_token"):
         ddjax.load_dataset(f"{tmp_path}/a.txt")

@@ -32,7 +32,7 @@ def save_arrays():
 
 def save_leaf():
     users = {name: {"x": x.tolist(), "y": y.tolist()} for name, (x, y) in CLIENTS.items()}
-    Path("train.json").write_text(json.dumps({"users": [*users], "user_data": users}))
+    Path("train.json").write_text(json.dumps({"users": [*users], "user_data": users}), "utf-8")
     return load_dataset("train.json")
 
 

@@ -91,7 +91,7 @@ def save_leaf(folder):
             for writer in np.unique(WRITER[part]).tolist()
         }
         content = {"users": [*users], "num_samples": [len(user["y"]) for user in users.values()], "user_data": users}
-        (folder / name / f"all_data_0_keep_0_{name}_9.json").write_text(json.dumps(content))
+        (folder / name / f"all_data_0_keep_0_{name}_9.json").write_text(json.dumps(content), "utf-8")
 
 
 @pytest.mark.parametrize("save", [save_parquet, save_by_datasets, save_leaf])
@@ -124,7 +124,8 @@ SAVE = {
     "a.json": lambda file: TABLE.to_json(file, orient="records", date_format="iso"),
     "columns.json": lambda file: TABLE.to_json(file, date_format="iso"),
     "lists.json": lambda file: file.write_text(
-        json.dumps({name: json.loads(TABLE[name].to_json(orient="values", date_format="iso")) for name in TABLE})
+        json.dumps({name: json.loads(TABLE[name].to_json(orient="values", date_format="iso")) for name in TABLE}),
+        "utf-8",
     ),
     "a.jsonl.gz": lambda file: TABLE.to_json(file, orient="records", lines=True, date_format="iso"),
     "large.parquet": lambda file: pq.write_table(  # as polars writes texts
@@ -259,10 +260,10 @@ def test_unsuitable_columns_are_named(tmp_path, columns, options, message):
 def test_files_that_cannot_be_read_are_named(tmp_path):
     (tmp_path / "a.parquet").write_bytes(b"PAR1 cut off")
     (tmp_path / "a.arrow").write_bytes(b"no arrow")
-    (tmp_path / "a.jsonl").write_text('{"a": 1}\n{"a": 1,}\n')
-    (tmp_path / "b.jsonl").write_text('{"a": 1}\n[1]\n')
-    (tmp_path / "c.json").write_text('{\n"version": 3,\n"data": []\n}')
-    (tmp_path / "d.json").write_text('{"users": ["ann", "bob"], "user_data": {"ann": {"x": [[1]], "y": [0]}}}')
+    (tmp_path / "a.jsonl").write_text('{"a": 1}\n{"a": 1,}\n', "utf-8")
+    (tmp_path / "b.jsonl").write_text('{"a": 1}\n[1]\n', "utf-8")
+    (tmp_path / "c.json").write_text('{\n"version": 3,\n"data": []\n}', "utf-8")
+    (tmp_path / "d.json").write_text('{"users": ["ann", "bob"], "user_data": {"ann": {"x": [[1]], "y": [0]}}}', "utf-8")
     for name, message in (
         ("d.json", "lists 'bob' in users, but user_data lacks"),
         ("a.parquet", "not a readable Parquet"), ("a.arrow", "not a readable"), ("none.parquet", "no file"),
@@ -273,10 +274,10 @@ def test_files_that_cannot_be_read_are_named(tmp_path):
             load_dataset(tmp_path / name, target_column="a" * (name != "d.json"))
     (tmp_path / "run").mkdir()
     for name in ("config.json", "state.json"):
-        (tmp_path / "run" / name).write_text('{\n "seed": 3\n}')
+        (tmp_path / "run" / name).write_text('{\n "seed": 3\n}', "utf-8")
     with pytest.raises(InputError, match="folder of unknown kind"):
         load_dataset(tmp_path / "run")
-    (tmp_path / "run" / "dataset_info.json").write_text("{}")
+    (tmp_path / "run" / "dataset_info.json").write_text("{}", "utf-8")
     with pytest.raises(InputError, match=r"state\.json does not name the files of the dataset"):
         load_dataset(tmp_path / "run")
     (tmp_path / "more").mkdir()
@@ -298,7 +299,7 @@ def test_a_folder_with_a_table_per_device_loses_no_rows(tmp_path):
     rows = [f"{number},{'ab'[number % 2]}" for number in range(40)]
 
     def write(name, header="age,group", count=40):
-        (tmp_path / name).write_text("\n".join([header, *rows[:count]]))
+        (tmp_path / name).write_text("\n".join([header, *rows[:count]]), "utf-8")
 
     for name in ("phone_1.csv", "phone_2.csv", "test.csv"):
         write(name)

@@ -133,8 +133,8 @@ def test_a_file_with_one_text_per_line_equals_the_list(newline, encoding):
 
 def test_a_libsvm_file_need_not_mention_the_last_column():
     rows = [f"{'+1' if n % 2 else '-1'} {n % 3 + 1}:1 {n % 4 + 4}:{n / 100}" for n in range(300)]
-    Path("private").write_text("\n".join(rows))
-    Path("public").write_text("\n".join(["+1 1:1 5:7"] * 50))
+    Path("private").write_text("\n".join(rows), "utf-8")
+    Path("public").write_text("\n".join(["+1 1:1 5:7"] * 50), "utf-8")
     reference = np.asarray(prepare("private", "public", standardize="none").problem.reference)
     np.testing.assert_array_equal(reference, [[1, 0, 0, 0, 7, 0, 0]] * 50)
 

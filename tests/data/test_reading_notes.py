@@ -21,7 +21,7 @@ def archive(path, x=X, y=Y):
 
 def table(path, columns):
     rows = zip(*columns.values(), strict=True)
-    path.write_text("\n".join([",".join(columns), *(",".join(map(str, row)) for row in rows)]) + "\n")
+    path.write_text("\n".join([",".join(columns), *(",".join(map(str, row)) for row in rows)]) + "\n", "utf-8")
     return str(path)
 
 

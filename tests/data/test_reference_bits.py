@@ -76,7 +76,7 @@ def test_only_a_reference_set_on_the_devices_is_rounded(algorithm, is_used):
     assert ("reference_bits" in check_settings(Settings(algorithm=algorithm, reference_bits=2)).used) == is_used
 
 
-_SURFACE = json.loads((Path(__file__).parents[1] / "released/1de73b06/surface.json").read_text())
+_SURFACE = json.loads((Path(__file__).parents[1] / "released/1de73b06/surface.json").read_text("utf-8"))
 _RELEASED = {*_SURFACE["flags"]["train"], "loss_function", "liars", "prior_adjustment"}
 
 

@@ -36,7 +36,7 @@ FLAGS = "--include=net.py", "--dataset=data.npz", "--algorithm=local", "--device
 @pytest.fixture(autouse=True)
 def _in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "net.py").write_text(NETWORKS)
+    (tmp_path / "net.py").write_text(NETWORKS, "utf-8")
 
 
 def save(x, **others):

@@ -107,7 +107,7 @@ def test_the_columns_that_the_refusal_names_can_be_ignored(spec, suffix):
 def test_a_table_that_names_recordings_passes_on_the_columns_that_it_lacks():
     save(add_place_and_time, "txt")
     rows = [f"{path.as_posix()},{path.parent.name},ann\n" for path in sorted(Path().glob("d/*/*/*"))]
-    Path("labels.csv").write_text("file,activity,person\n" + "".join(rows))
+    Path("labels.csv").write_text("file,activity,person\n" + "".join(rows), "utf-8")
     data = load_dataset("labels.csv", ignore_columns="person+time+label", target_column="activity")
     np.testing.assert_array_equal(data.x_train, SIGNALS[:8])
 

@@ -134,10 +134,10 @@ def test_libsvm_with_a_test_file_beside_it(tmp_path, name, test, pack):
 
 
 def test_libsvm_without_one_and_other_targets(tmp_path):
-    (tmp_path / "a.libsvm").write_text("".join(f"{i % 3 + 1} 1:{i}\n" for i in range(30)))
+    (tmp_path / "a.libsvm").write_text("".join(f"{i % 3 + 1} 1:{i}\n" for i in range(30)), "utf-8")
     dataset = load_dataset(str(tmp_path / "a.libsvm"))
     assert (len(dataset.y_train), len(dataset.y_test), dataset.classes) == (24, 6, ("1", "2", "3"))
-    (tmp_path / "b.libsvm").write_text("".join(f"{i / 7} 0:{i}\n" for i in range(30)))
+    (tmp_path / "b.libsvm").write_text("".join(f"{i / 7} 0:{i}\n" for i in range(30)), "utf-8")
     dataset = load_dataset(str(tmp_path / "b.libsvm"))
     assert dataset.y_train.dtype.kind == "f"
     np.testing.assert_allclose(dataset.y_train[:, 0], dataset.x_train[:, 0] / 7, rtol=1e-6)
@@ -145,7 +145,7 @@ def test_libsvm_without_one_and_other_targets(tmp_path):
 
 @pytest.mark.parametrize("line", ["+1 1:a", "+1 3:1 2:1", "one 1:1", "+1 -4:1", "+1,2 1:1"])
 def test_a_malformed_line_of_libsvm_is_named(tmp_path, line):
-    (tmp_path / "a.libsvm").write_text(SPARSE * 40 + line + "\n" + SPARSE * 40)
+    (tmp_path / "a.libsvm").write_text(SPARSE * 40 + line + "\n" + SPARSE * 40, "utf-8")
     with pytest.raises(InputError, match=r"line 241 cannot be read") as error:
         load_dataset(str(tmp_path / "a.libsvm"))
     assert line in str(error.value)
@@ -167,7 +167,7 @@ def test_a_folder_of_images_for_each_class(tmp_path, mode):
             for number in range(count):
                 content, kept[part, label, number] = image(mode=mode)
                 (tmp_path / part / label / f"{number}.png").write_bytes(content)
-    (tmp_path / "train" / "cat" / "notes.txt").write_text("no image")
+    (tmp_path / "train" / "cat" / "notes.txt").write_text("no image", "utf-8")
     dataset = load_dataset(str(tmp_path))
     assert dataset.classes == ("cat", "dog")
     np.testing.assert_array_equal(dataset.y_train, [0] * 4 + [1] * 4)
@@ -204,7 +204,7 @@ def test_images_that_pillow_reads_count_whatever_their_ending_and_others_are_nam
 
 
 def test_a_path_of_no_kind(tmp_path):
-    (tmp_path / "a.xyz").write_text("hello")
+    (tmp_path / "a.xyz").write_text("hello", "utf-8")
     with pytest.raises(InputError, match=r"a file of unknown kind"):
         load_dataset(str(tmp_path / "a.xyz"))
     with pytest.raises(InputError, match=r"a folder of unknown kind"):
@@ -221,7 +221,7 @@ def table(separator, head=("text", "number", "label"), rows=ROWS):
 
 
 def test_an_encoding_that_is_named(tmp_path):
-    (tmp_path / "a.csv").write_text(table(","))
+    (tmp_path / "a.csv").write_text(table(","), "utf-8")
     (tmp_path / "b.csv").write_bytes(table(",").encode("cp1252"))
     clean, other = (
         load_dataset(str(tmp_path / name), target_column="label", encoding=encoding)
@@ -235,17 +235,17 @@ def test_an_encoding_that_is_named(tmp_path):
 
 def test_comments_are_skipped_and_lines_keep_their_numbers(tmp_path):
     lines = table(",").splitlines()
-    (tmp_path / "a.csv").write_text("\n".join(["# made by hand", lines[0], "# the rows", *lines[1:]]))
+    (tmp_path / "a.csv").write_text("\n".join(["# made by hand", lines[0], "# the rows", *lines[1:]]), "utf-8")
     dataset = load_dataset(str(tmp_path / "a.csv"), target_column="label", comment="#")
     assert len(dataset.y_train) + len(dataset.y_test) == 40
-    (tmp_path / "a.csv").write_text("\n".join(["# made by hand", lines[0], "# the rows", *lines[1:], "a,b"]))
+    (tmp_path / "a.csv").write_text("\n".join(["# made by hand", lines[0], "# the rows", *lines[1:], "a,b"]), "utf-8")
     with pytest.raises(InputError, match=r"line 44 has 2 values"):
         load_dataset(str(tmp_path / "a.csv"), target_column="label", comment="#")
 
 
 def test_a_column_of_texts_is_learned_from(tmp_path):
     rows = [(f"{'good' if i % 2 else 'bad'} number {i}", i, "xy"[i % 2]) for i in range(200)]
-    (tmp_path / "a.csv").write_text(table(",", rows=rows))
+    (tmp_path / "a.csv").write_text(table(",", rows=rows), "utf-8")
     with pytest.raises(InputError, match="--input_key=text to learn from texts"):
         load_dataset(str(tmp_path / "a.csv"), target_column="label")
     dataset = load_dataset(str(tmp_path / "a.csv"), target_column="label", input_key="text")
@@ -374,7 +374,7 @@ def test_long_whole_numbers_stay_apart(tmp_path):
 
 
 def test_whole_numbers_that_are_predicted_as_numbers_are_noted(tmp_path):
-    (tmp_path / "a.libsvm").write_text("".join(f"{i % 26 + 1} 1:{i}\n" for i in range(260)))
+    (tmp_path / "a.libsvm").write_text("".join(f"{i % 26 + 1} 1:{i}\n" for i in range(260)), "utf-8")
     dataset = load_dataset(str(tmp_path / "a.libsvm"))
     assert dataset.outputs == 1
     assert any("26 different whole numbers" in note for note in dataset.notes)

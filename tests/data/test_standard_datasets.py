@@ -6,6 +6,7 @@ import http.server
 import io
 import json
 import logging
+import os
 import pickle
 import threading
 from functools import partial
@@ -31,7 +32,8 @@ CIFAR10_STARTS = ([6, 9, 9, 4], [1, 6, 6, 8], [8, 5, 0, 6], [0, 6, 0, 2], [1, 8,
 def _offline(tmp_path, monkeypatch):
     """No test sees the network, or the files of this machine."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for name in "HOME", "USERPROFILE":
+        monkeypatch.setenv(name, str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
@@ -43,7 +45,7 @@ def cached(repository, file):
     path = root / "snapshots" / COMMIT / file
     for folder in (path.parent, root / "refs"):
         folder.mkdir(parents=True, exist_ok=True)
-    (root / "refs/main").write_text(COMMIT)
+    (root / "refs/main").write_text(COMMIT, "utf-8")
     return path
 
 
@@ -132,7 +134,7 @@ def test_all_sources_give_the_same_dataset(name):
     assert len({digest_dataset(dataset) for dataset in datasets}) == 1
     assert datasets[0].classes == datasets[2].classes
     assert datasets[0].classes[1] == {"mnist": "1", "fashion_mnist": "Trouser"}.get(name, "b")
-    assert f"{name} is read from data/" in datasets[2].notes[0]
+    assert f"{name} is read from data{os.sep}" in datasets[2].notes[0]
     assert f"{name} is read from {name}.npz" in datasets[3].notes
 
 
@@ -171,7 +173,7 @@ def test_other_pickles_are_refused(content, message):
 
 
 def test_a_path_with_a_standard_name_keeps_its_meaning():
-    Path("cifar10").write_text("+1 1:1\n-1 2:1\n" * 10)
+    Path("cifar10").write_text("+1 1:1\n-1 2:1\n" * 10, "utf-8")
     assert find_dataset("cifar10").name == "libsvm"
     assert ddjax.load_dataset("cifar10").x_train.shape == (16, 2)
     write_torchvision("cifar100", "cifar100")  # no reader takes this folder
@@ -243,7 +245,7 @@ def test_fmnist_is_not_femnist():
 
 def test_a_damaged_download_is_named():
     write_hub("mnist")
-    cached("ylecun/mnist", "mnist/test-00000-of-00001.parquet").write_text("cut")
+    cached("ylecun/mnist", "mnist/test-00000-of-00001.parquet").write_text("cut", "utf-8")
     with pytest.raises(InputError, match=r"test-00000-of-00001.parquet cannot be read .* delete it"):
         ddjax.load_dataset("mnist")
 
@@ -280,7 +282,7 @@ def write_shakespeare():
     rng = np.random.default_rng(0)
     lengths = {"LEAR": 580, "FOOL": 680, "PAGE": 300}
     texts = {role: "".join(rng.choice([*'ab ,"Z1'], length)) for role, length in lengths.items()}
-    with cached("flwrlabs/shakespeare", "shakespeare.csv").open("w", newline="") as file:
+    with cached("flwrlabs/shakespeare", "shakespeare.csv").open("w", newline="", encoding="utf-8") as file:
         table = csv.writer(file)
         table.writerow(["character_id", "x", "y"])
         table.writerows([role, text[n - 80 : n], text[n]] for role, text in texts.items() for n in range(80, len(text)))

@@ -233,9 +233,9 @@ def test_what_does_not_fit_is_refused_with_its_remedy(folder, name, options, mes
 
 def test_a_prepared_dataset_cannot_name_code_to_import(tmp_path, monkeypatch):
     (folder := tmp_path / "foreign/1.0.0").mkdir(parents=True)
-    (folder / "features.json").write_text('{"pythonClassName": "foreign_code.Feature"}')
-    (folder / "dataset_info.json").write_text('{"name": "foreign", "version": "1.0.0"}')
-    (tmp_path / "foreign_code.py").write_text("")
+    (folder / "features.json").write_text('{"pythonClassName": "foreign_code.Feature"}', "utf-8")
+    (folder / "dataset_info.json").write_text('{"name": "foreign", "version": "1.0.0"}', "utf-8")
+    (tmp_path / "foreign_code.py").write_text("", "utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(InputError):
         load_dataset("tfds:foreign", data_dir=str(tmp_path))
@@ -259,6 +259,7 @@ def test_each_format_is_read_and_a_damaged_shard_is_named(tmp_path, file_format)
         load(str(tmp_path), small.name)
 
 
+@pytest.mark.skipif(FORMAT == "parquet", reason="preparing needs TensorFlow where ArrayRecord has no build")
 def test_tasks_that_start_together_prepare_a_dataset_once(tmp_path, capsys):
     builder("Fresh", {"train": "train", "test": "test"}, ("vector", "label"))
     with ThreadPoolExecutor(2) as pool:
@@ -281,7 +282,7 @@ def test_other_sources_serve_as_reference_set_and_extra_test(folder, tmp_path):
     label = {"type": "tensorflow_datasets.ClassLabel", "content": {"num_classes": 4}}  # as TFDS 4.0 wrote it
     image = {"type": "tensorflow_datasets.Image", "content": {"shape": [None, None, 3], "dtype": "uint8"}}
     (copy / "features.json").write_text(
-        json.dumps({"type": "FeaturesDict", "content": {"image": image, "label": label}})
+        json.dumps({"type": "FeaturesDict", "content": {"image": image, "label": label}}), "utf-8"
     )
     settings = {"dataset": f"{folder}/pictures", "devices": 2, "models": "linear", "extra_test": copy, "image_size": 8}
     problem = build(**settings, reference_dataset="tfds:hidden:test", data_dir=folder, reference_size=12).problem

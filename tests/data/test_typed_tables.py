@@ -67,10 +67,10 @@ def test_class_names_are_united(tmp_path):
 
 def test_json_is_matched_by_key_and_may_change_its_types(tmp_path):
     columns = json.loads(FRAME.to_json())
-    (tmp_path / "a.json").write_text(json.dumps(columns | {"dose": dict(reversed(columns["dose"].items()))}))
+    (tmp_path / "a.json").write_text(json.dumps(columns | {"dose": dict(reversed(columns["dose"].items()))}), "utf-8")
     assert len({digest_dataset(load_dataset(data, target_column="y")) for data in (FRAME, tmp_path / "a.json")}) == 1
     rows = [{"smokes": bool(row % 3), "y": row % 2} for row in range(1000)] + [{"smokes": "half \ud83d", "y": 0}] * 9
-    (tmp_path / "b.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    (tmp_path / "b.jsonl").write_text("\n".join(map(json.dumps, rows)), "utf-8")
     (column,) = load_dataset(tmp_path / "b.jsonl", target_column="y").columns
     assert column.categories == ("False", "True", "half \ufffd")
 

@@ -50,7 +50,7 @@ def shell(command):
 
 
 def read_logs():
-    return "".join(path.read_text() for path in sorted(Path().glob("slurm-*.out")))
+    return "".join(path.read_text("utf-8") for path in sorted(Path().glob("slurm-*.out")))
 
 
 def wait_for(condition):
@@ -67,7 +67,7 @@ def wait_for_training(task, restart):
 
 
 def submit(script, options=""):
-    Path("job.sh").write_text(script)
+    Path("job.sh").write_text(script, "utf-8")
     return shell(f"sbatch --parsable --open-mode=append {options} job.sh")
 
 
@@ -86,10 +86,10 @@ def _folder(tmp_path_factory):
         patch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
         patch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "True")
         flags, _ = blocks(ROOT / "docs/clusters.md", "text")
-        Path("counts.flags").write_text(flags + SWEEP.replace(" ", "\n"))
-        Path("slow.py").write_text(SLOW)
+        Path("counts.flags").write_text(flags + SWEEP.replace(" ", "\n"), "utf-8")
+        Path("slow.py").write_text(SLOW, "utf-8")
         for block in filter(file_name, blocks(ROOT / "docs/experiments.md", "python")):
-            Path(file_name(block)).write_text(block)
+            Path(file_name(block)).write_text(block, "utf-8")
         yield
 
 
@@ -157,7 +157,7 @@ def test_an_array_job_survives_time_limits_preemptions_kills_and_lost_disks(undi
     jobs = [submit(script, f"--array={task}") for task in (0, 1)]
     submit(script, f"--array=0-1 --dependency=afterany:{':'.join(jobs)}")
     wait_for_jobs()
-    assert "in shard 1/2" in Path(f"slurm-{jobs[1]}_1.out").read_text()
+    assert "in shard 1/2" in Path(f"slurm-{jobs[1]}_1.out").read_text("utf-8")
     assert "interrupted (SIGUSR1)" in read_logs()
     assert len(re.findall("resumed at round [1-9]", read_logs())) == 3
     assert_same_results("gs://bucket/counts", undisturbed)

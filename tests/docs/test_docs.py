@@ -31,7 +31,7 @@ NOTEBOOKS = sorted(ROOT.glob("docs/**/*.ipynb"))
 
 def content(page):
     """The text of a page without its code blocks; of a notebook, that of its Markdown cells."""
-    text = page.read_text()
+    text = page.read_text("utf-8")
     if page.suffix == ".md":
         return re.sub(r"^```.*?^```", "", text, flags=re.MULTILINE | re.DOTALL)
     return "\n".join("".join(cell["source"]) for cell in json.loads(text)["cells"] if cell["cell_type"] == "markdown")
@@ -56,21 +56,21 @@ def test_what_a_page_points_to_is_there(page):
 
 
 def test_the_reference_of_settings_has_every_keyword_with_its_default():
-    page = (ROOT / "docs/reference/settings.md").read_text()
+    page = (ROOT / "docs/reference/settings.md").read_text("utf-8")
     keywords = {*inspect.signature(ddjax.train).parameters, *inspect.signature(ddjax.sweep).parameters}
     assert keywords - {*re.findall(r"^\| `--(\w+)`", page, re.MULTILINE)} == {"callbacks", "flagfile", "verbose"}
     assert "| `--rounds` | `3000` |" in page
 
 
 def test_the_table_of_supported_features_has_every_algorithm():
-    table = (ROOT / "docs/reference/support.md").read_text()
+    table = (ROOT / "docs/reference/support.md").read_text("utf-8")
     assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == sorted(ALGORITHMS.own)
 
 
 @pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=8))
 def test_an_algorithm_supports_the_features_of_its_row(algorithm):
     row = runpy.run_path(str(ROOT / "docs/support.py"))["support_row"](algorithm)
-    assert row in (ROOT / "docs/reference/support.md").read_text().splitlines(), "run docs/generate_reference.py"
+    assert row in (ROOT / "docs/reference/support.md").read_text("utf-8").splitlines(), "run docs/generate_reference.py"
 
 
 @pytest.mark.parametrize(
@@ -78,16 +78,16 @@ def test_an_algorithm_supports_the_features_of_its_row(algorithm):
 )
 def test_a_generated_page_is_up_to_date(name):
     page = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["PAGES"][name]()
-    assert (ROOT / f"docs/reference/{name}.md").read_text().startswith(page), "run docs/generate_reference.py"
+    assert (ROOT / f"docs/reference/{name}.md").read_text("utf-8").startswith(page), "run docs/generate_reference.py"
 
 
 def test_the_stored_help_is_up_to_date():
     text = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["help_file"]()
-    assert (ROOT / "ddjax/cli/help.json").read_text() == text, "run docs/generate_reference.py"
+    assert (ROOT / "ddjax/cli/help.json").read_text("utf-8") == text, "run docs/generate_reference.py"
 
 
 def test_the_gallery_has_every_example():
-    text = (ROOT / "docs/examples.md").read_text()
+    text = (ROOT / "docs/examples.md").read_text("utf-8")
     for script in ROOT.glob("examples/*.py"):
         assert f'--8<-- "examples/{script.name}"' in text
 
@@ -97,7 +97,7 @@ def test_the_tutorial_is_short():
 
 
 def test_the_readme_is_short():
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 90
+    assert len((ROOT / "README.md").read_text("utf-8").splitlines()) <= 90
 
 
 def entries(registry):
@@ -106,7 +106,7 @@ def entries(registry):
 
 
 def test_the_reference_has_every_public_function():
-    pages = "".join(page.read_text() for page in ROOT.glob("docs/reference/*.md"))
+    pages = "".join(page.read_text("utf-8") for page in ROOT.glob("docs/reference/*.md"))
     lines = set(re.findall(r"^::: \S+$", pages, re.MULTILINE))
     shown = {line.rsplit(".", 1)[1] for line in lines}
     assert {name for name in ddjax.__all__ if callable(getattr(ddjax, name))} <= shown
@@ -125,13 +125,13 @@ def test_the_reference_has_every_public_function():
     ids=lambda value: getattr(value, "kind", value),
 )
 def test_the_manual_has_every_part(registry, page):
-    text = (ROOT / f"docs/{page}.md").read_text()
+    text = (ROOT / f"docs/{page}.md").read_text("utf-8")
     names = set(re.findall(r"`(\w+)[`:]", text))
     assert {entry.name for entry in entries(registry)} <= names
 
 
 def test_addresses_of_earlier_pages_lead_to_headings_of_today():
-    moved = re.search(r"^  moved:.*\n((?:    .+\n)+)", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)[1]
+    moved = re.search(r"^  moved:.*\n((?:    .+\n)+)", (ROOT / "mkdocs.yml").read_text("utf-8"), re.MULTILINE)[1]
     for old, page, heading in re.findall(r"^    (\S+): (\w+)/(?:#(\S+))?$", moved, re.MULTILINE):
         assert not (ROOT / f"docs/{old}.md").exists()
         assert not heading or heading in headings(ROOT / f"docs/{page}.md"), heading
@@ -140,8 +140,8 @@ def test_addresses_of_earlier_pages_lead_to_headings_of_today():
 @pytest.mark.parametrize("name", bundled_flag_files())
 def test_flag_files_are_understood(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("a9a").write_text("+1 1:1\n")  # ddjax recognizes a path without an ending by its content
-    line, text = ["", f"--flagfile={name}"], (PUBLISHED / f"{name}.flags").read_text()
+    Path("a9a").write_text("+1 1:1\n", "utf-8")  # ddjax recognizes a path without an ending by its content
+    line, text = ["", f"--flagfile={name}"], (PUBLISHED / f"{name}.flags").read_text("utf-8")
     if "ddjax benchmark" in text:
         assert expand_cases(parse_command_line(benchmark_fields(), [*line, "--baseline="]).take(BenchmarkSettings))
     elif "ddjax convergence" in text:

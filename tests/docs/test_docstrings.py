@@ -52,7 +52,11 @@ OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 def start(package):
     """The names that the examples of a package share: those of the first block of Python on its reference page."""
     page = REFERENCE / f"{package}.md"
-    block = re.search(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL) if page.exists() else None
+    block = (
+        re.search(r"^```python\n(.*?)^```", page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+        if page.exists()
+        else None
+    )
     names = {"ddjax": ddjax}
     exec(block[1] if block else "", names)
     return names

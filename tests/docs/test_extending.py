@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 SKELETONS = {
     name: (code, command)
     for name, code, command in re.findall(
-        r"```python\n# (\w+)\.py\n(.*?)```\n```bash\n(.*?)```", (ROOT / "docs/extending.md").read_text(), re.S
+        r"```python\n# (\w+)\.py\n(.*?)```\n```bash\n(.*?)```", (ROOT / "docs/extending.md").read_text("utf-8"), re.S
     )
 }
 
@@ -32,7 +32,7 @@ def test_there_is_one_for_each_kind_of_part():
 @pytest.mark.parametrize("path", sorted(ROOT.glob("tests/released/examples/*.py")), ids=lambda path: path.stem)
 def test_an_example_of_a_released_manual_still_runs(path, tmp_path, monkeypatch):
     monkeypatch.chdir(path.parent)
-    flags = path.read_text().splitlines()[0].split()[3:]
+    flags = path.read_text("utf-8").splitlines()[0].split()[3:]
     assert call(*flags, "--rounds=4", "--devices=4", "--models=linear", f"--output_dir={tmp_path}") == 0
 
 
@@ -55,7 +55,7 @@ def test_the_aggregation_rule_ignores_outliers_and_missing_messages():
 @pytest.mark.second_tier("docs")
 def test_the_server_algorithm_follows_its_equations(tmp_path):
     """One step on all examples of a device makes the mean update a step of gradient descent on the pooled data."""
-    (tmp_path / "lookahead.py").write_text(SKELETONS["lookahead"][0])
+    (tmp_path / "lookahead.py").write_text(SKELETONS["lookahead"][0], "utf-8")
     experiment = build(
         Settings(
             include=(str(tmp_path / "lookahead.py"),),
@@ -90,7 +90,7 @@ def test_the_server_algorithm_follows_its_equations(tmp_path):
 def test_moon_of_the_manual_has_the_numbers_of_moon(tmp_path, monkeypatch):
     code, command = SKELETONS["my_moon"]
     assert len(code.splitlines()) <= 40
-    (tmp_path / "my_moon.py").write_text(code)
+    (tmp_path / "my_moon.py").write_text(code, "utf-8")
     monkeypatch.chdir(tmp_path)
     small = ["--rounds=2", "--devices=4", "--models=mlp", "--host_devices=1", "--sweep_dir=sweep"]
     builtin = ["--algorithm=moon,my_moon", "--contrastive_temperature=0.1,0.5"]

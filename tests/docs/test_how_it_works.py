@@ -56,7 +56,7 @@ def test_the_program_prints_what_the_page_shows_and_gives_the_numbers_of_ddjax(c
 
 
 def test_the_table_points_from_the_program_to_the_package():
-    table = PAGE.read_text().partition("| in the program ")[2]
+    table = PAGE.read_text("utf-8").partition("| in the program ")[2]
     rows = [line.split("|")[1:4] for line in table.splitlines() if line.startswith("|")][2:]
     assert rows
     for row in rows:

@@ -45,7 +45,7 @@ from ddjax.studies.settings import study_fields
 
 WITH_STEPS = [page for page in MANUAL if any(steps(page))]
 INLINE_COMMAND = re.compile(r"`(ddjax \w+(?: --\w+=[^` …]+)+)`")
-WITH_COMMANDS = [page for page in MANUAL if page in WITH_STEPS or INLINE_COMMAND.search(page.read_text())]
+WITH_COMMANDS = [page for page in MANUAL if page in WITH_STEPS or INLINE_COMMAND.search(page.read_text("utf-8"))]
 # Packages that the extra `test` lacks.
 NEEDS = {"pytorch": ["torch"], "federated_tutorial": ["torch"], "pretrained": ["torch", "transformers", "peft"]}
 OTHER_SETTINGS = {
@@ -103,17 +103,17 @@ def check_command(command, arguments):
     ids=page_id,
 )
 def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
-    Path("a9a").write_text("+1 1:1\n")  # ddjax recognizes a path without an ending by its content
+    Path("a9a").write_text("+1 1:1\n", "utf-8")  # ddjax recognizes a path without an ending by its content
     for kind, text, runs in steps(page):
         if kind == "file":
-            Path(file_name(text)).write_text(text)
+            Path(file_name(text)).write_text(text, "utf-8")
         elif kind == "python":
             compile(text, page.name, "exec")
         elif command := split_command(text):
             check_command(*command)
         elif not shrink_script(text):
             assert not runs, f"no test can run {text!r}; give the reason in NOT_RUN"
-    for text in INLINE_COMMAND.findall(page.read_text()):
+    for text in INLINE_COMMAND.findall(page.read_text("utf-8")):
         check_command(*split_command(text))
 
 
@@ -141,7 +141,7 @@ def test_a_page_runs(page, monkeypatch, launch):
     shipped = {kind: dict(kind._entries) for kind in registry._registries}
     for kind, text, _ in filter(lambda step: step.runs, steps(page)):
         if kind == "file":
-            Path(file_name(text)).write_text(text)
+            Path(file_name(text)).write_text(text, "utf-8")
             importlib.invalidate_caches()
         elif kind == "python":
             exec(shrink_block(text), names)
@@ -166,7 +166,7 @@ def test_a_page_runs(page, monkeypatch, launch):
 @pytest.mark.parametrize("page", [ROOT / "docs/experiments.md"], ids=page_id)
 def test_an_absl_script_adds_a_flag_to_those_of_a_sweep(page, launch):
     for step in filter(lambda step: step.kind == "file", steps(page)):
-        Path(file_name(step.text)).write_text(step.text)
+        Path(file_name(step.text)).write_text(step.text, "utf-8")
     flags = ["--flagfile=linear.flags", "--doublings=1", "--algorithm=local", "--rounds=1", "--seeds=1"]
     process = launch([sys.executable, "device_sweep.py", *flags, "--sweep_dir=sweep"])
     _, errors = process.communicate()
@@ -177,5 +177,5 @@ def test_an_absl_script_adds_a_flag_to_those_of_a_sweep(page, launch):
 
 @pytest.mark.parametrize("pattern", NOT_RUN)
 def test_nothing_is_excused_in_vain(pattern):
-    texts = [*(step.text for page in MANUAL for step in steps(page)), *(page.read_text() for page in MANUAL)]
+    texts = [*(step.text for page in MANUAL for step in steps(page)), *(page.read_text("utf-8") for page in MANUAL)]
     assert any(re.search(pattern, text, re.MULTILINE) for text in texts)

@@ -58,8 +58,8 @@ FLAGS = [f"--{name}={value}" for name, value in SMALL.items()]
 @pytest.fixture(autouse=True)
 def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("pull.py").write_text(FILE)
-    Path("pull.flags").write_text("--pull=3\n--algorithm=pulled\n--include=pull.py\n")
+    Path("pull.py").write_text(FILE, "utf-8")
+    Path("pull.flags").write_text("--pull=3\n--algorithm=pulled\n--include=pull.py\n", "utf-8")
 
 
 def forget():
@@ -141,7 +141,7 @@ def refuses(name):
 def test_a_released_flag_can_be_added_only_if_it_is_a_keyword_only_setting():
     """A user's file may have taken the name of a later flag, and then keeps it."""
     fields = sweep_fields() | study_fields() | advise.advice_fields()
-    released = json.loads((Path(__file__).parents[1] / "released/0fe83f4/surface.json").read_text())["flags"]
+    released = json.loads((Path(__file__).parents[1] / "released/0fe83f4/surface.json").read_text("utf-8"))["flags"]
     accepted = {name for name in fields if not refuses(name)}
     taken = {name for command in ("train", "sweep", "convergence", "advise") for name in released[command]}
     keyword_only = {field.name for field in dataclasses.fields(Settings) if field.kw_only}
@@ -158,7 +158,7 @@ def test_a_failed_file_leaves_no_setting_and_changes_none():
     include_files(["pull.py"])
     before = dict(ADDED_SETTINGS)
     Path("other.py").write_text(
-        "from ddjax.experiments import add_setting\nadd_setting('rate', 1, '')\nadd_setting('pull', 1, '')"
+        "from ddjax.experiments import add_setting\nadd_setting('rate', 1, '')\nadd_setting('pull', 1, '')", "utf-8"
     )
     with pytest.raises(InputError, match="another file has added a different setting 'pull'"):
         include_files(["other.py"])
@@ -201,7 +201,7 @@ def test_axes_can_be_zipped_and_excluded_and_only_static_values_need_programs():
 def test_a_run_resumes_with_its_value_and_opens_without_the_file(capsys):
     assert call(*FLAGS, "--algorithm=fedprox", "--proximal_weight=3", "--output_dir=builtin") == 0
     ddjax.train(flagfile="pull.flags", **SMALL | {"rounds": 1}, checkpoint_every=1, output_dir="run", verbose=False)
-    flags = json.loads(Path("run/config.json").read_text())["flags"]
+    flags = json.loads(Path("run/config.json").read_text("utf-8"))["flags"]
     assert (flags["pull"], "hops" in flags) == (3.0, False)
     forget()
     capsys.readouterr()
@@ -228,13 +228,13 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     assert all(map(refuses, {*table.columns} - sweep_fields().keys() - {"spectral_gap"}))
     forget()
     assert report.main(["report", "sweep"]) == 0
-    assert "pull = 3" in next(Path("sweep").rglob("*.html")).read_text()
+    assert "pull = 3" in next(Path("sweep").rglob("*.html")).read_text("utf-8")
 
 
 @pytest.mark.second_tier("integration")
 def test_a_setting_named_spectral_gap_keeps_its_column(sketched):
     """ddjax 0.7 accepted this name, and its sweeps had no such column."""
-    Path("gap.py").write_text(FILE.replace('"pull"', '"spectral_gap"'))
+    Path("gap.py").write_text(FILE.replace('"pull"', '"spectral_gap"'), "utf-8")
     options = {"include": "gap.py", "verbose": False, **SMALL}
     table = ddjax.sweep(**options, algorithm=["pulled", "dsgd"], spectral_gap=[0.1, 3], output_dir="sweep")
     assert table.query("round == 2")["spectral_gap"].fillna(-1).tolist() == [0.1, 3, -1]

@@ -34,4 +34,4 @@ def test_any_mixer_that_keeps_the_mean_will_do():
 
 
 def test_the_file_is_short():
-    assert len(FILE.read_text().splitlines()) <= 60
+    assert len(FILE.read_text("utf-8").splitlines()) <= 60

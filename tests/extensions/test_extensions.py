@@ -35,7 +35,7 @@ def included():
 
 @pytest.mark.parametrize("name", FILES)
 def test_a_part_fits_on_a_page(name):
-    assert len((HERE / f"{name}.py").read_text().splitlines()) <= 60
+    assert len((HERE / f"{name}.py").read_text("utf-8").splitlines()) <= 60
 
 
 # The trimmed mean.
@@ -157,7 +157,7 @@ def test_a_sweep_over_parts_of_a_user(tmp_path):
 def test_an_include_that_fails_is_one_line(tmp_path, capsys, content, message):
     path = tmp_path / "mine.py"
     if content is not None:
-        path.write_text(content)
+        path.write_text(content, "utf-8")
     assert call(f"--include={path}", f"--output_dir={tmp_path / 'run'}") == 2
     assert message in one_line(capsys)
     assert not (tmp_path / "run").exists()
@@ -221,11 +221,11 @@ def test_settings_that_an_entry_cannot_have_are_named(settings, message):
 @pytest.mark.second_tier("integration")
 def test_a_changed_file_is_another_run_and_another_sweep(tmp_path, capsys):
     path, out = tmp_path / "mine.py", tmp_path / "run"
-    path.write_text("x = 1\n")
+    path.write_text("x = 1\n", "utf-8")
     flags = [*FAST, "--algorithm=local", f"--include={path}"]
     assert call(*flags, "--checkpoint_every=3", f"--output_dir={out}") == 0
     assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 0
-    path.write_text("x = 2\n")
+    path.write_text("x = 2\n", "utf-8")
     assert call(*flags, "--checkpoint_every=3", "--rounds=9", f"--output_dir={out}", "--resume") == 2
     assert "cannot resume: the included file mine.py has changed" in capsys.readouterr().err
     assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 2

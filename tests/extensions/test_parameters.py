@@ -163,14 +163,14 @@ ALGORITHMS.add(FEDERATED("mine", mine, parameters={"check_every": Parameter("Str
 @pytest.mark.second_tier("integration")
 def test_a_declared_parameter_is_a_flag_that_is_checked_stored_and_resumed(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    Path("mine.py").write_text(FILE)
+    Path("mine.py").write_text(FILE, "utf-8")
     flags = [f"--{name}={value}" for name, value in SMALL.items()] + ["--local_steps=2", "--eval_every=1"]
     mine = [*flags, "--include=mine.py", "--algorithm=mine", "--output_dir=run"]
     assert call(*mine, "--check_every=-1") == 2
     assert "check_every must be at least 0" in one_line(capsys)
     assert call(*mine, "--check_every=2.5", "--rounds=1", "--checkpoint_every=1") == 0
     assert "check_every 2.5" in capsys.readouterr().out
-    assert json.loads(Path("run/config.json").read_text())["flags"]["check_every"] == 2.5
+    assert json.loads(Path("run/config.json").read_text("utf-8"))["flags"]["check_every"] == 2.5
     assert call("--resume", "--output_dir=run", "--include=mine.py", "--rounds=2") == 0
     assert call(*flags, "--algorithm=fedprox", "--proximal_weight=2.5", "--output_dir=twin") == 0
     assert ddjax.load_run("run").summary["loss"] == ddjax.load_run("twin").summary["loss"]

@@ -27,7 +27,7 @@ def test_the_loss_of_a_pretrained_network_is_that_of_pytorch(tmp_path):
     torch.manual_seed(0)
     network = transformers.GPT2LMHeadModel(config).eval()
     network.save_pretrained(tmp_path)
-    (tmp_path / "vocab.txt").write_text("\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcde"]))
+    (tmp_path / "vocab.txt").write_text("\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcde"]), "utf-8")
     transformers.BertTokenizer(str(tmp_path / "vocab.txt")).save_pretrained(tmp_path)
     texts = [[*(token - 1 for token in row if token), last] for row, last in zip(TOKENS.tolist(), LAST, strict=True)]
     ids = torch.tensor([[*text, *[0] * (6 - len(text))] for text in texts])
@@ -85,7 +85,7 @@ def test_devices_learn_how_texts_go_on(tmp_path):
     """After a letter, the next one of the alphabet follows; perplexity is compared with a loop over examples."""
     letters = "abcdefghij"
     lines = [" ".join(letters[(row + step) % 10] for step in range(2 + row % 5)) for row in range(200)]
-    (tmp_path / "letters.csv").write_text("\n".join(["text", *lines]))
+    (tmp_path / "letters.csv").write_text("\n".join(["text", *lines]), "utf-8")
     settings = Settings(
         dataset=str(tmp_path / "letters.csv"), task="next_token", models="transformer", devices=2, rounds=60,
         eval_every=60, optimizer="adam", learning_rate=0.01, batch_size=8, reference_size=20, reference_batch_size=4,

@@ -302,13 +302,13 @@ def test_train_on_a_table(tmp_path):
     price = 3 * size + 100 * (kind == "house")
     lines = [f"{s},{k},{p}" for s, k, p in zip(size, kind, price, strict=True)]
     path = tmp_path / "homes.csv"
-    path.write_text("\n".join(["size,kind,price", *lines]))
+    path.write_text("\n".join(["size,kind,price", *lines]), "utf-8")
     out = tmp_path / "run"
     flags = ["--algorithm=local", "--devices=2", "--models=linear", "--rounds=600", "--learning_rate=0.1"]
     assert call(*flags, f"--dataset={path}", "--target_column=price", f"--output_dir={out}") == 0
     assert float(rows(out)[0]["mse_mean"]) > 0.5
     assert summary(out)["mse_max"] < 1e-6
-    assert json.loads((out / "config.json").read_text())["flags"]["target_column"] == "price"
+    assert json.loads((out / "config.json").read_text("utf-8"))["flags"]["target_column"] == "price"
 
 
 @pytest.mark.parametrize(

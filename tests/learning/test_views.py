@@ -95,7 +95,7 @@ def test_views_by_flag(tmp_path, capsys):
     assert len(rows(tmp_path / "a")) == 2
     assert "view 2     columns 5 to 8 of 8" in capsys.readouterr().out
     table = tmp_path / "a.csv"
-    table.write_text("a,b,c,y\n" + "".join(f"{i % 7},{i % 5},{'uv'[i % 2]},{i / 3}\n" for i in range(60)))
+    table.write_text("a,b,c,y\n" + "".join(f"{i % 7},{i % 5},{'uv'[i % 2]},{i / 3}\n" for i in range(60)), "utf-8")
     built = build(settings("--devices=2", "--models=linear", *flags[2:], f"--dataset={table}", "--target_column=y"))
     assert {"view 1     a, b", "view 2     c=u, c=v"} <= set(data_lines(built))
 

@@ -69,7 +69,7 @@ def test_tracking_over_push_sum_reaches_the_exact_mean():
 def test_the_consensus_step_size_of_push_sum_is_stable_up_to_its_limit(tmp_path):
     """`z ← mix(z) + ζ (0 − z)` through the mixer itself, a little below the limit and a little above."""
     path = tmp_path / "graph.txt"
-    path.write_text("0 1\n0 2\n0 3\n1 2\n2 0\n3 2\n")
+    path.write_text("0 1\n0 2\n0 3\n1 2\n2 0\n3 2\n", "utf-8")
     built = build_topology(f"directed_edges:{path}", 4, stochastic="column")
     limit = built.largest_consensus_step_size()
     mixer, network = ddjax.push_sum(), one_round(built.network)
@@ -89,7 +89,7 @@ def test_the_consensus_step_size_of_push_sum_is_stable_up_to_its_limit(tmp_path)
 
 def test_no_limit_is_made_up_for_push_sum_on_a_network_that_changes(tmp_path):
     for name, edges in (("a", "0 1\n1 2\n2 3\n"), ("b", "3 0\n")):
-        (tmp_path / name).write_text(edges)
+        (tmp_path / name).write_text(edges, "utf-8")
     spec = f"alternating:directed_edges:{tmp_path / 'a'}+directed_edges:{tmp_path / 'b'}"
     with pytest.raises(InputError, match="use consensus tracking"):
         build_topology(spec, 4, stochastic="column").largest_consensus_step_size()

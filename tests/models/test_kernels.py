@@ -326,4 +326,4 @@ def test_no_library_is_loaded_from_a_folder_that_others_can_write_to(builds):
 def test_a_run_keeps_the_users_cache_folder_and_records_its_convolution(builds, tmp_path):
     ddjax.train(models="cnn", algorithm="local", devices=2, rounds=1, output_dir=tmp_path / "run", verbose=False)
     assert jax.config.jax_compilation_cache_dir == str(tmp_path)
-    assert json.loads((tmp_path / "run" / "config.json").read_text())["convolution"] == "kernels"
+    assert json.loads((tmp_path / "run" / "config.json").read_text("utf-8"))["convolution"] == "kernels"

@@ -192,7 +192,7 @@ class Flat(nnx.Module):
 MODELS.add(ModelEntry("Mine", lambda shape, outputs, activation, rngs: Flat(outputs, rngs)))
 Mine = Flat
 """
-    (tmp_path / "net.py").write_text(content)
+    (tmp_path / "net.py").write_text(content, "utf-8")
     include_files([str(tmp_path / "net.py")])
     sizes = {"Small": 64 * 4 + 4 + 4 * 3 + 3, "wide": 64 * 9 + 9 + 9 * 3 + 3, "Flat": 64 * 3 + 3, "Mine": 64 * 3 + 3}
     for name, size in sizes.items():
@@ -280,7 +280,7 @@ def test_ten_steps_of_a_resnet_are_those_of_pytorch(float64):
 
 def test_a_network_that_two_files_define_is_refused_if_it_is_used(tmp_path):
     for name in ("one.py", "two.py"):
-        (tmp_path / name).write_text(f"# {name}\nfrom torch import nn\n\nclass Twice(nn.Linear):\n    pass\n")
+        (tmp_path / name).write_text(f"# {name}\nfrom torch import nn\n\nclass Twice(nn.Linear):\n    pass\n", "utf-8")
     include_files([str(tmp_path / "one.py"), str(tmp_path / "two.py")])
     with pytest.raises(InputError, match="several included files define 'Twice'"):
         build_model("Twice", (4,), 3)(nnx.Rngs(0))

@@ -279,7 +279,9 @@ def test_an_id_beyond_an_embedding_gives_no_number():
 
 
 def test_entries_call_nothing_when_they_are_compared_or_shown(tmp_path):
-    (tmp_path / "net.py").write_text("def main():\n    raise SystemExit\n\ndef other():\n    raise SystemExit\n")
+    (tmp_path / "net.py").write_text(
+        "def main():\n    raise SystemExit\n\ndef other():\n    raise SystemExit\n", "utf-8"
+    )
     include_files([str(tmp_path / "net.py")])
     assert MODELS["other"] in MODELS.additions()
     assert len({*MODELS.additions()}) == len(MODELS.additions())

@@ -33,18 +33,20 @@ def weighted(itself=True):
 def metis(path):
     """As the manual of METIS describes it."""
     neighbours = [" ".join(str(other + 1) for other in sorted(GRAPH[device])) for device in range(8)]
-    path.write_text("\n".join(["% a comment", "8 12", *neighbours]) + "\n")
+    path.write_text("\n".join(["% a comment", "8 12", *neighbours]) + "\n", "utf-8")
 
 
 FORMS = {
     "adjacency list": lambda path: nx.write_adjlist(GRAPH, path),
-    "all neighbours": lambda path: path.write_text("".join(f"{i} {' '.join(map(str, GRAPH[i]))}\n" for i in range(8))),
+    "all neighbours": lambda path: path.write_text(
+        "".join(f"{i} {' '.join(map(str, GRAPH[i]))}\n" for i in range(8)), "utf-8"
+    ),
     "METIS": metis,
     "header": lambda path: nx.to_pandas_edgelist(GRAPH).to_csv(path, index=False),
     "semicolons": lambda path: nx.to_pandas_edgelist(GRAPH).to_csv(path, index=False, sep=";"),
-    "number of devices": lambda path: path.write_text("8\n" + "".join(f"{i} {j}\n" for i, j in GRAPH.edges)),
+    "number of devices": lambda path: path.write_text("8\n" + "".join(f"{i} {j}\n" for i, j in GRAPH.edges), "utf-8"),
     "numbers of devices and links": lambda path: path.write_text(
-        "8 12\n" + "".join(f"{i} {j}\n" for i, j in GRAPH.edges)
+        "8 12\n" + "".join(f"{i} {j}\n" for i, j in GRAPH.edges), "utf-8"
     ),
     "UTF-16": lambda path: path.write_bytes("".join(f"{i} {j}\r\n" for i, j in GRAPH.edges).encode("utf-16")),
 }
@@ -63,7 +65,7 @@ def test_a_graph_is_the_same_in_every_form(tmp_path, form):
 @pytest.mark.parametrize("gap", ["\n", "\n\n"])
 def test_a_ring_in_metis_format_is_no_list_of_links(tmp_path, first, gap):
     lines = ["5 5", *(f"{(n - 1) % 5 + first} {(n + 1) % 5 + first}" for n in range(5))]
-    (tmp_path / "graph").write_text(gap.join(lines))
+    (tmp_path / "graph").write_text(gap.join(lines), "utf-8")
     built = build_topology(f"edges:{tmp_path}/graph", 5)
     np.testing.assert_allclose(built.network.dense(), build_topology("ring", 5).network.dense())
     with pytest.raises(InputError, match="METIS file with 5 nodes, but there are 6 devices"):
@@ -71,7 +73,7 @@ def test_a_ring_in_metis_format_is_no_list_of_links(tmp_path, first, gap):
 
 
 def test_weights_in_metis_format_are_refused(tmp_path):
-    (tmp_path / "graph").write_text("3 2 001\n2 7\n1 7 3 9\n2 9\n")
+    (tmp_path / "graph").write_text("3 2 001\n2 7\n1 7 3 9\n2 9\n", "utf-8")
     with pytest.raises(InputError, match="METIS file with weights"):
         build_topology(f"edges:{tmp_path}/graph", 3)
 
@@ -110,10 +112,10 @@ def test_a_stack_of_matrices_is_used_in_turn(tmp_path):
 
 
 def test_three_links_of_three_devices_are_not_the_rows_of_a_matrix(tmp_path):
-    (tmp_path / "a").write_text("0 1 0.25\n1 2 0.25\n0 2 0.25\n")
+    (tmp_path / "a").write_text("0 1 0.25\n1 2 0.25\n0 2 0.25\n", "utf-8")
     expected = np.full((3, 3), 0.25) + np.eye(3) / 4
     np.testing.assert_allclose(build_topology(f"matrix:{tmp_path}/a", 3).network.dense(), expected)
-    (tmp_path / "a").write_text("0 1 0.25\n1 2 half\n0 2 0.25\n")
+    (tmp_path / "a").write_text("0 1 0.25\n1 2 half\n0 2 0.25\n", "utf-8")
     with pytest.raises(InputError, match=":2: the weight must be a number, got 'half'"):
         build_topology(f"matrix:{tmp_path}/a", 3)
 
@@ -131,7 +133,7 @@ def test_three_links_of_three_devices_are_not_the_rows_of_a_matrix(tmp_path):
     ],
 )
 def test_a_mistake_in_a_matrix_is_named(tmp_path, content, message):
-    (tmp_path / "a").write_text(content)
+    (tmp_path / "a").write_text(content, "utf-8")
     with pytest.raises(InputError, match=message):
         build_topology(f"matrix:{tmp_path}/a", 2)
 
@@ -151,7 +153,7 @@ def test_weights_have_one_source(tmp_path):
     np.save(tmp_path / "a.npy", np.full((2, 2), 0.5))
     with pytest.raises(InputError, match="leave out 'uniform'"):
         build_topology(f"matrix:{tmp_path}/a.npy", 2, "uniform")
-    (tmp_path / "a").write_text("0 1 0.5\n")
+    (tmp_path / "a").write_text("0 1 0.5\n", "utf-8")
     with pytest.raises(InputError, match="--topology=matrix:FILE"):
         build_topology(f"edges:{tmp_path}/a", 2)
 
@@ -172,7 +174,7 @@ def metropolis(links):
 
 
 def write(path, links, first=0, head="", step=1):
-    Path(path).write_text(head + "".join(f"{step * i + first} {step * j + first}\n" for i, j in links))
+    Path(path).write_text(head + "".join(f"{step * i + first} {step * j + first}\n" for i, j in links), "utf-8")
 
 
 def load(spec, **options):
@@ -186,12 +188,12 @@ def list_links(matrix):
 def gml_with_a_repeated_link(path):
     nodes = "".join(f'node [ id {node} label "None" ]\n' for node in LOLLIPOP)
     edges = "".join(f"edge [ source {i} target {j} ]\n" for i, j in [*LOLLIPOP.edges, (0, 1)])
-    Path(path).write_text(f'Creator "a program"\ngraph\n[\n{nodes}{edges}]\n')
+    Path(path).write_text(f'Creator "a program"\ngraph\n[\n{nodes}{edges}]\n', "utf-8")
 
 
 def pajek_lists(path):
     rows = [" ".join(str(end + 1) for end in (node, *LOLLIPOP[node])) for node in LOLLIPOP]
-    Path(path).write_text("*Vertices 12\n*Arcslist\n" + "\n".join(rows))
+    Path(path).write_text("*Vertices 12\n*Arcslist\n" + "\n".join(rows), "utf-8")
 
 
 def edge_table(graph, **columns):
@@ -227,13 +229,15 @@ GRAPH_FILES = {
     "weights_as_floats.txt": lambda path: np.savetxt(path, [*WEIGHTED.edges(data="weight")]),
     "weights_with_index.csv": lambda path: nx.to_pandas_edgelist(WEIGHTED).to_csv(path, sep=";", decimal=","),
     "weights_and_times.konect": lambda path: Path(path).write_text(
-        "% sym positive\n% 17 12 12\n" + "".join(f"{i + 1} {j + 1} 3 1247658439\n" for i, j in LOLLIPOP.edges)
+        "% sym positive\n% 17 12 12\n" + "".join(f"{i + 1} {j + 1} 3 1247658439\n" for i, j in LOLLIPOP.edges), "utf-8"
     ),
     "names_of_gephi.csv": lambda path: edge_table(NAMED, Type="Undirected", Label="a, b").to_csv(path, index=False),
     "index.tsv": lambda path: nx.to_pandas_edgelist(LOLLIPOP).to_csv(path, sep="\t"),
     "weights_as_in_r.txt": lambda path: nx.to_pandas_edgelist(WEIGHTED).to_csv(path, sep=" ", index_label=False),
     "weights_in_the_middle.csv": lambda path: edge_table(WEIGHTED).iloc[:, [0, 2, 1]].to_csv(path, index=False),
-    "weights_below_a_title.csv": lambda path: Path(path).write_text(f"My links\n{edge_table(WEIGHTED).to_csv()}"),
+    "weights_below_a_title.csv": lambda path: Path(path).write_text(
+        f"My links\n{edge_table(WEIGHTED).to_csv()}", "utf-8"
+    ),
     "index.csv": lambda path: pd.DataFrame([*LOLLIPOP.edges]).to_csv(path),
     "one_percent.mtx": lambda path: write(path, LOLLIPOP.edges, 1, f"{ONE_PERCENT}12 12 17\n"),
     "names_in_table.csv": lambda path: nx.to_pandas_adjacency(NAMED).to_csv(path),
@@ -256,7 +260,7 @@ def test_a_graph_file_gives_its_size_and_its_links(name):
 
 @pytest.mark.usefixtures("in_folder")
 def test_the_arcs_of_a_file_point_from_sender_to_receiver():
-    Path("mixed.net").write_text("*Vertices 3\n*Arcs\n1 2\n3 1\n*Edges\n2 3\n")
+    Path("mixed.net").write_text("*Vertices 3\n*Arcs\n1 2\n3 1\n*Edges\n2 3\n", "utf-8")
     np.savetxt("links.txt", [[0, 1, 0], [0, 0, 1], [1, 1, 0]], "%d")
     for name in "mixed.net", "links.txt":
         matrix = load(f"graph:{name}", stochastic="column").matrices[0].toarray()
@@ -268,7 +272,7 @@ def test_the_arcs_of_a_file_point_from_sender_to_receiver():
 def test_a_small_table_of_links_is_no_adjacency_matrix(devices):
     ring = nx.cycle_graph(devices)
     edge_table(ring, Weight=0.5).to_csv("ring.csv")
-    Path("ring.txt").write_text("% sym positive\n" + "".join(f"{i} {j} 1 99\n" for i, j in ring.edges))
+    Path("ring.txt").write_text("% sym positive\n" + "".join(f"{i} {j} 1 99\n" for i, j in ring.edges), "utf-8")
     for name in "ring.csv", "ring.txt":
         np.testing.assert_allclose(load(f"graph:{name}").matrices[0].toarray(), metropolis(nx.to_numpy_array(ring)))
 
@@ -336,8 +340,8 @@ def test_snapshots_that_show_their_numbering_may_count_differently():
 
 @pytest.mark.usefixtures("in_folder")
 def test_the_first_link_of_a_matching_of_names_is_no_header():
-    Path("0.csv").write_text("ann,bob\ncy,dan\n")
-    Path("1.csv").write_text("source,target\nbob,cy\n")
+    Path("0.csv").write_text("ann,bob\ncy,dan\n", "utf-8")
+    Path("1.csv").write_text("source,target\nbob,cy\n", "utf-8")
     built = load("alternating:edges:0.csv+edges:1.csv")
     assert [*map(list_links, built.matrices)] == [[(0, 1), (2, 3)], [(1, 2)]]
 
@@ -400,7 +404,7 @@ REFUSED = {
 @pytest.mark.usefixtures("in_folder")
 @pytest.mark.parametrize("message", REFUSED)
 def test_a_fault_of_a_graph_file_is_named(message):
-    Path("graph").write_text(REFUSED[message])
+    Path("graph").write_text(REFUSED[message], "utf-8")
     with pytest.raises(InputError, match=message):
         load("graph:graph")
 

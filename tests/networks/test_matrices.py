@@ -128,7 +128,7 @@ def test_every_mixer_does_the_same_on_either_form(name, spec):
 
 def test_push_sum_averages_where_only_columns_sum_to_one(tmp_path):
     path = tmp_path / "graph.txt"
-    path.write_text("0 1\n1 2\n2 0\n0 2\n2 3\n3 0\n")
+    path.write_text("0 1\n1 2\n2 0\n0 2\n2 3\n3 0\n", "utf-8")
     built = build_topology(f"directed_edges:{path}", 4, stochastic="column", product="gather")
     x = jnp.arange(8.0).reshape(4, 2)
     mixed, mixer = x, ddjax.push_sum()

@@ -78,7 +78,9 @@ def test_spectral_gap_of_thousands_of_devices_is_the_closed_form(spec, devices, 
 )
 def test_iterated_eigenvalues_are_the_dense_ones(spec, tmp_path, monkeypatch):
     path = tmp_path / "graph.txt"
-    path.write_text("".join(f"{i} {j % 200}\n" for i in range(200) for j in (i + 1, i * i + 3) if i != j % 200))
+    path.write_text(
+        "".join(f"{i} {j % 200}\n" for i in range(200) for j in (i + 1, i * i + 3) if i != j % 200), "utf-8"
+    )
     spec = f"{spec}:{path}" if spec == "directed_edges" else spec
     built = build_topology(spec, 200, stochastic="row")
     gap, limit = built.spectral_gap, built.largest_consensus_step_size()
@@ -95,7 +97,7 @@ def test_iterated_eigenvalues_are_the_dense_ones(spec, tmp_path, monkeypatch):
 def test_a_gap_that_cannot_be_found_is_unknown(tmp_path):
     """A path of 3,000 devices: Lanczos' method does not tell its eigenvalues apart in the time it has."""
     path = tmp_path / "graph.txt"
-    path.write_text("".join(f"{i} {i + 1}\n" for i in range(2999)))
+    path.write_text("".join(f"{i} {i + 1}\n" for i in range(2999)), "utf-8")
     built = build_topology(f"edges:{path}", 3000)
     assert built.spectral_gap is None
     assert built.largest_consensus_step_size() == pytest.approx(2 / 3, rel=1e-5)
@@ -243,7 +245,7 @@ def test_an_edge_file_as_people_have_it_is_the_ring(tmp_path, content, note):
 
 def test_directed_edges_may_be_numbered_from_1(tmp_path):
     path = tmp_path / "graph.txt"
-    path.write_text("1 2\n2 3\n3 1\n")
+    path.write_text("1 2\n2 3\n3 1\n", "utf-8")
     expected = mixing_matrix(build_graph("directed_ring", 3)).toarray()
     np.testing.assert_array_equal(build_topology(f"directed_edges:{path}", 3).network.dense(), expected)
 
@@ -309,7 +311,7 @@ def test_mistakes_are_named(spec, devices, weights, message):
 
 def test_directed_graph_without_doubly_stochastic_weights_is_refused(tmp_path):
     path = tmp_path / "graph.txt"
-    path.write_text("0 1\n1 2\n2 0\n0 2\n")
+    path.write_text("0 1\n1 2\n2 0\n0 2\n", "utf-8")
     with pytest.raises(InputError, match="use column_uniform with --algorithm=push_sum"):
         build_topology(f"directed_edges:{path}", 3)
 

@@ -17,7 +17,7 @@ def test_a_run_of_the_first_version_is_timed_by_hand(tmp_path, monkeypatch, caps
     monkeypatch.chdir(tmp_path)
     assert plots.main(["plots.py", "--clock=phones", "figure.svg", str(run)]) == 0
     assert "0.8 s and 0.00453 J per device on phones" in capsys.readouterr().out
-    assert "time on phones" in (tmp_path / "figure.svg").read_text()
+    assert "time on phones" in (tmp_path / "figure.svg").read_text("utf-8")
     _, columns = run_figures._read_curve(run, "")
     computing, sending, receiving = 16 * 2 * 2 * 12 / 1.7e9, 120 * 8 / 11.2e6, 120 * 8 / 36e6
     times = recompute_simulated_costs(run, columns, "phones")
@@ -37,4 +37,4 @@ def test_a_run_that_must_run_again_is_refused_with_a_reason(tmp_path, monkeypatc
     run = copied("442a648", f"train/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     assert plots.main(["plots.py", "--clock=phones", "figure.png", str(run)]) == 2
-    assert f"train/{name}' cannot be timed afterwards: {reason}" in capsys.readouterr().err
+    assert f"{name}' cannot be timed afterwards: {reason}" in capsys.readouterr().err

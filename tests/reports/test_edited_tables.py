@@ -88,7 +88,7 @@ def test_a_csv_file_is_drawn(tmp_path, capsys):
     sweep(0.6, seeds=[0]).to_csv(path := tmp_path / "results.csv")
     np.testing.assert_allclose(ddjax.plot(path).axes[0].lines[0].get_ydata(), [0, 0.2, 0.4, 0.6])
     assert plots.main(["plots", str(tmp_path / "figure.svg"), str(path), "--palette=dsgd=#123456"]) == 0
-    assert "#123456" in (tmp_path / "figure.svg").read_text()
+    assert "#123456" in (tmp_path / "figure.svg").read_text("utf-8")
 
 
 def test_missing_rounds_give_no_false_claims():
@@ -160,6 +160,6 @@ def test_stopped_runs_are_seeds_of_one_configuration(tmp_path):
     ddjax.train(**small, seed=1, output_dir=folders[1], callbacks=[lambda row: row["round"] == 2])
     assert ddjax.report(folders).table(numbers=True)["seeds"].tolist() == [2]
     assert plots.main(["plots", str(tmp_path / "runs.svg"), *folders]) == 0
-    assert "2 seeds; the shortest ends in round 2 of 4" in (tmp_path / "runs.svg").read_text()
+    assert "2 seeds; the shortest ends in round 2 of 4" in (tmp_path / "runs.svg").read_text("utf-8")
     undirected = {name for name in run.metrics if not find_direction(name)}
     assert undirected == {"round", "seconds_train", "rounds_per_second"}

@@ -143,7 +143,7 @@ def test_a_tuned_sweep_gives_one_report_from_its_table_and_from_its_folder(tmp_p
     pd.testing.assert_frame_equal(report.table(), ddjax.report(tmp_path / "sweep").table())
     assert ddjax.report(results[results["algorithm"] == "dsgd"]).table().index.tolist() == ["D-SGD"]
     assert repr(report).startswith("4 runs")
-    assert "4 runs: 4 done" in report.save(tmp_path / "report").read_text()
+    assert "4 runs: 4 done" in report.save(tmp_path / "report").read_text("utf-8")
 
 
 @pytest.mark.parametrize(

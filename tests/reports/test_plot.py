@@ -284,7 +284,7 @@ def test_who_misses_or_loses_a_target_stays_in_the_figure():
 @pytest.mark.usefixtures("sketched")
 def test_the_calls_on_a_page_draw_its_figures(tmp_path):
     report = ddjax.report(str(make_sweep(tmp_path / "sizes")), where={"algorithm": ["local", "distillation"]})
-    page = report.save(tmp_path / "report").read_text()
+    page = report.save(tmp_path / "report").read_text("utf-8")
     calls = re.findall(r'<figure id="([^"]+)".*?<code>(.*?)</code>', page, re.DOTALL)
     leading = ["accuracy_vs_devices", "accuracy_vs_rounds-devices=16", "bytes_to_target_vs_devices-target=0.5"]
     assert [name for name, _ in calls[:3]] == leading
@@ -386,8 +386,8 @@ def test_the_command_draws_a_part_of_a_sweep(tmp_path, capsys):
     flags = ["--where=algorithm=dsgd,local", "--where=devices=8", "--spread=std", r"--labels=dsgd='My $\beta$'"]
     assert plots.main(["plots", str(figure), folder, "--y=accuracy_min", *flags]) == 0
     assert "bands: ± standard deviation" in capsys.readouterr().out
-    assert r"My $\beta$" in figure.read_text()
-    assert not re.search("Distillation|N = ", figure.read_text())
+    assert r"My $\beta$" in figure.read_text("utf-8")
+    assert not re.search("Distillation|N = ", figure.read_text("utf-8"))
     for flag, words in (("--y=nothing", "unknown column"), ("--labels=a b", "--labels needs"), ("--clock=lan", "only")):
         assert plots.main(["plots", str(figure), folder, flag]) == 2
         assert words in one_line(capsys)
@@ -419,7 +419,7 @@ def test_a_study_and_its_folder_give_geometric_means_and_slopes(tmp_path):
         figure = ddjax.plot(source, y="gradient_norm_sq")
         np.testing.assert_allclose(figure.axes[0].lines[0].get_ydata(), expected)
         assert legend(figure)[0].startswith(f"D-SGD: slope {np.log(0.81):.2e}".replace(" -", " −"))
-    assert f"$-${-np.log(0.81):.3f}" in (tmp_path / "table.tex").read_text()
+    assert f"$-${-np.log(0.81):.3f}" in (tmp_path / "table.tex").read_text("utf-8")
     for path in tmp_path.glob("*.pdf"):
         assert b"/Type3" not in path.read_bytes()
         assert float(re.search(rb"/MediaBox \[ 0 0 ([\d.]+)", path.read_bytes())[1]) <= 6.75 * 72

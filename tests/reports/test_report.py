@@ -65,8 +65,8 @@ def test_a_sweep_with_files_of_a_user_in_which_nothing_failed(sweep):
     results = pd.read_csv(sweep / "results.csv", dtype=str, keep_default_na=False).query("status == 'done'")
     results.insert(list(results).index("round"), "include", "parts.py:3f2a")
     results.to_csv(sweep / "results.csv", index=False)
-    head = (sweep / "failures.csv").read_text().partition("\n")[0]
-    (sweep / "failures.csv").write_text(head)
+    head = (sweep / "failures.csv").read_text("utf-8").partition("\n")[0]
+    (sweep / "failures.csv").write_text(head, "utf-8")
     assert set(read.read_results([sweep]).cells["include"]) == {"parts.py:3f2a"}
 
 
@@ -115,7 +115,7 @@ def test_devices_that_do_better_alone_are_counted_by_hand(sweep, metric):
         as_regression(sweep)
     better, worse = (1, 0) if metric == "accuracy" else (0, 1)
     gains = {0: (6, 0, 10), 1: (4, 0, 10), 2: (7, 1, 10), 3: (4, 0, 4), 4: (9, 0, 9)}
-    for cell in json.loads((sweep / "sweep.json").read_text())["cells"]:
+    for cell in json.loads((sweep / "sweep.json").read_text("utf-8"))["cells"]:
         good, bad = (better, worse) if cell.startswith("local") else (worse, better)
         scores = {n: [good] * up + [bad] * down + [0] * (size - up - down) for n, (up, down, size) in gains.items()}
         write_private(sweep / "cells" / cell, metric, scores | {4: ["nan"] * 9})
@@ -139,9 +139,11 @@ def write_private(folder, metric, scores):
     folder.mkdir(parents=True)
     means = {n: np.mean(np.array(values, float)) for n, values in scores.items()}
     lines = [f"30,{n},mlp,0.5,{'' if math.isnan(mean) else mean}" for n, mean in means.items()]
-    (folder / "devices.csv").write_text("\n".join([f"round,device,model,{metric},{metric}_private", *lines, ""]))
+    (folder / "devices.csv").write_text(
+        "\n".join([f"round,device,model,{metric},{metric}_private", *lines, ""]), "utf-8"
+    )
     rows = [f"{n},{value}" for n, values in scores.items() for value in values]
-    (folder / "private_test.csv").write_text("\n".join([f"device,{metric}", *rows, ""]))
+    (folder / "private_test.csv").write_text("\n".join([f"device,{metric}", *rows, ""]), "utf-8")
 
 
 @pytest.mark.parametrize("metric", ["accuracy", "mse"])
@@ -156,7 +158,7 @@ def test_chance_harms_few_devices_and_harm_is_seen(tmp_path, metric):
     folders = tmp_path / "alone", tmp_path / "together"
     for folder, values in zip(folders, scores.astype(float), strict=True):
         write_private(folder, metric, dict(enumerate(values.tolist())))
-        (folder / "config.json").write_text(describe_examples(private_least=4 * size))
+        (folder / "config.json").write_text(describe_examples(private_least=4 * size), "utf-8")
     means = scores.mean(-1)
     pair = alone.Pair(folders, means, 0.2)
     assert 0.09 < alone.fraction_harmed(pair, metric) < 0.125
@@ -179,7 +181,7 @@ def test_chance_harms_few_devices_and_harm_is_seen(tmp_path, metric):
     ],
 )
 def test_some_scores_are_in_the_table_only_if_a_sweep_has_them(reported, sweep, column, name, heading):
-    assert heading not in (reported / "report.html").read_text()
+    assert heading not in (reported / "report.html").read_text("utf-8")
     table = pd.read_csv(sweep / "results.csv", dtype=str)
     score = np.where(table["round"] == "30", table["accuracy_min"], "")
     table.assign(**{column: score}).to_csv(sweep / "results.csv", index=False)
@@ -221,7 +223,9 @@ def test_a_sweep_in_which_more_devices_have_fewer_examples_says_so(tmp_path):
         folders = {cell: folder / "cells" / cell for cell in stored.cells.index}
         for cell, devices in stored.cells["devices"].items():
             folders[cell].mkdir(parents=True)
-            (folders[cell] / "config.json").write_text(describe_examples(private_most=fixed or 400 // int(devices)))
+            (folders[cell] / "config.json").write_text(
+                describe_examples(private_most=fixed or 400 // int(devices)), "utf-8"
+            )
         said = "".join(notes.describe_shrinking_data(stored._replace(folders=folders), curves.find_curves(stored)))
         assert note in said
         assert bool(note) == bool(said)
@@ -273,7 +277,7 @@ def test_settings_that_were_picked_do_not_split_curves(tmp_path):
     for algorithm, topology in CURVES:
         budgets = {25: 1e6, 100: 2e6, 50: "inf"}.items()
         rows += [f"{algorithm},{topology},{budget},3,0,0.5,{picked}.0" for picked, budget in budgets]
-    (folder / "selection.csv").write_text("\n".join(rows))
+    (folder / "selection.csv").write_text("\n".join(rows), "utf-8")
     sweep, found, _ = summed_up(folder)
     assert (found.x, found.labels, len(sweep.cells)) == ("", LABELS, 4 * 3)
 
@@ -322,7 +326,7 @@ def test_what_a_report_leaves(reported):
     ]
     assert there == {"report.html", *texts, *(f"{name}.{kind}" for name in figures for kind in ("pdf", "png"))}
     assert (reported / "accuracy_vs_devices.pdf").read_bytes().startswith(b"%PDF")
-    text = (reported / "report.html").read_text()
+    text = (reported / "report.html").read_text("utf-8")
     assert "36 runs: 34 done, 1 diverged, 1 failed. 4 curves over 3 values of devices, 2 to 3 seeds each." in text
     assert "edges:a&amp;b&lt;i&gt;.txt" in text
     assert "<i>" not in text
@@ -332,7 +336,7 @@ def test_what_a_report_leaves(reported):
 
 
 def test_a_table_in_latex(reported):
-    lines = (reported / "results.tex").read_text().splitlines()
+    lines = (reported / "results.tex").read_text("utf-8").splitlines()
     rules = [lines.index(rf"\{name}rule") for name in ("top", "mid", "bottom")]
     assert rules == [2, 4, 17]
     cells = [re.split(r" & | \\\\$", line) for line in (lines[3], *lines[5:17])]
@@ -353,14 +357,14 @@ def test_a_text_in_latex_stays_text():
 @pytest.mark.second_tier("integration")
 def test_a_measure_that_some_runs_lack_is_drawn_for_the_others(sweep):
     """Runs of an earlier version lack a column that was added later."""
-    (head, *rows), path = (sweep / "results.csv").read_text().splitlines(), sweep / "results.csv"
+    (head, *rows), path = (sweep / "results.csv").read_text("utf-8").splitlines(), sweep / "results.csv"
     place = head.split(",").index("accuracy_min")
     older = [",".join("" if n == place else text for n, text in enumerate(row.split(","))) for row in rows]
     for table, names in (
         ([head, *(old if row.startswith("local") else row for row, old in zip(rows, older, strict=True))], {1, 2, 3}),
         ([head.replace("accuracy_min", "other"), *rows], set()),
     ):
-        path.write_text("\n".join([*table, ""]))
+        path.write_text("\n".join([*table, ""]), "utf-8")
         drawn, found, _ = summed_up(sweep)
         lines = {panel.name: panel.lines for panel in list_panels(drawn, found)}
         assert len(lines["accuracy_vs_devices"]) == 4
@@ -370,11 +374,11 @@ def test_a_measure_that_some_runs_lack_is_drawn_for_the_others(sweep):
 @pytest.mark.second_tier("integration")
 def test_a_sweep_with_a_clock_is_drawn_against_time_and_energy(sweep):
     """Also algorithms that send nothing; a run takes 2 s and 7 J for each round."""
-    (head, *rows), path = (sweep / "results.csv").read_text().splitlines(), sweep / "results.csv"
+    (head, *rows), path = (sweep / "results.csv").read_text("utf-8").splitlines(), sweep / "results.csv"
     place = head.split(",").index("round")
     rounds = [int(row.split(",")[place]) for row in rows]
     timed = [f"{row},{2 * round},{7 * round}" for row, round in zip(rows, rounds, strict=True)]
-    path.write_text("\n".join([f"{head},seconds_lan,joules_lan", *timed, ""]))
+    path.write_text("\n".join([f"{head},seconds_lan,joules_lan", *timed, ""]), "utf-8")
     drawn, found, _ = summed_up(sweep)
     lines = {panel.name: panel.lines for panel in list_panels(drawn, found)}
     assert [line.x.tolist() for line in lines["accuracy_vs_seconds_lan-devices=8"]] == 4 * [[20, 40, 60]]
@@ -406,14 +410,14 @@ def test_a_folder_that_holds_other_things_is_left_alone(sweep, tmp_path, capsys,
     out = tmp_path / "out"
     out.mkdir()
     for name in foreign:
-        (out / name).write_text("mine")
+        (out / name).write_text("mine", "utf-8")
     assert call(sweep, f"--output={out}") == 2
     assert f"holds {foreign[0]!r}, which no report wrote" in one_line(capsys)
-    assert {path.name: path.read_text() for path in out.iterdir()} == dict.fromkeys(foreign, "mine")
+    assert {path.name: path.read_text("utf-8") for path in out.iterdir()} == dict.fromkeys(foreign, "mine")
 
 
 def test_a_file_added_to_a_report_is_seen(reported, capsys):
-    (reported / "notes.txt").write_text("mine")
+    (reported / "notes.txt").write_text("mine", "utf-8")
     try:
         assert call(reported.parent) == 2
     finally:
@@ -450,11 +454,11 @@ def test_what_is_wrong_is_told_in_one_line(sweep, tmp_path, capsys):
 
 
 def test_a_sweep_with_nothing_done_is_told_in_one_line(sweep, capsys):
-    results = (sweep / "results.csv").read_text()
-    (sweep / "results.csv").write_text(results.replace(",done,", ",diverged,"))
+    results = (sweep / "results.csv").read_text("utf-8")
+    (sweep / "results.csv").write_text(results.replace(",done,", ",diverged,"), "utf-8")
     assert call(sweep) == 2
     assert "no run has finished successfully" in one_line(capsys)
-    (sweep / "results.csv").write_text(results.splitlines()[0] + "\n")
+    (sweep / "results.csv").write_text(results.splitlines()[0] + "\n", "utf-8")
     assert call(sweep) == 2
     assert "no run has finished yet" in one_line(capsys)
 
@@ -462,8 +466,8 @@ def test_a_sweep_with_nothing_done_is_told_in_one_line(sweep, capsys):
 def test_two_sweeps_are_one_and_a_run_of_both_counts_once(sweep, tmp_path):
     other = shutil.copytree(sweep, tmp_path / "more")
     for name in ("results", "timings"):
-        whole = (other / f"{name}.csv").read_text()
-        (other / f"{name}.csv").write_text(re.sub(r"(?m)^local-.*\n", "", whole))
+        whole = (other / f"{name}.csv").read_text("utf-8")
+        (other / f"{name}.csv").write_text(re.sub(r"(?m)^local-.*\n", "", whole), "utf-8")
     _, found, table = summed_up(sweep)
     both = read.read_results([other, sweep])
     assert curves.find_curves(both).labels == found.labels

@@ -85,8 +85,8 @@ def test_a_confusion_matrix_is_drawn_with_the_names_of_any_classes(tmp_path):
     """The second name would be a damaged formula."""
     path, names = tmp_path / "confusion.csv", ("NA", r"$\frac$")
     rows = [f"{name},{decision},{0.5 if name == 'NA' else 'nan'}" for name in names for decision in names]
-    path.write_text("\n".join(["class,decision,share", *rows, ""]))
+    path.write_text("\n".join(["class,decision,share", *rows, ""]), "utf-8")
     assert render_confusion_matrix(path, "png").startswith(b"\x89PNG")
-    path.write_text("\n".join(["class,decision,share", *rows[:3], ""]))
+    path.write_text("\n".join(["class,decision,share", *rows[:3], ""]), "utf-8")
     with pytest.raises(InputError, match="is damaged"):
         render_confusion_matrix(path, "png")

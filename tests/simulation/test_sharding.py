@@ -164,7 +164,7 @@ def test_two_processes_give_the_numbers_of_one(tmp_path, capsys, port):
     assert call(*flags, f"--output_dir={tmp_path / 'alone'}") == 0
     assert "distillation on synthetic_classification" in outputs[0][0]
     assert outputs[1][0] == ""
-    expected, found = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("alone", "two"))
+    expected, found = (json.loads((tmp_path / name / "summary.json").read_text("utf-8")) for name in ("alone", "two"))
     for name in ("accuracy_mean", "disagreement", "loss", "distillation_loss", "seconds_lan", "joules_lan"):
         assert found[name] == pytest.approx(expected[name], rel=1e-5)
     assert found["bytes_sent_total"] == expected["bytes_sent_total"]

@@ -73,7 +73,7 @@ def same_tables(one, other):
 def test_two_workers_give_the_tables_of_a_local_sweep(tmp_path, capsys, workers):
     """Equal to the bit, with cells that fail and diverge, a worker that dies, and a user's own parts."""
     include, here, there = tmp_path / "picky.py", tmp_path / "here", tmp_path / "there"
-    include.write_text(PICKY)
+    include.write_text(PICKY, "utf-8")
     flags = [*TINY, "--rounds=20", "--algorithm=dsgd", f"--include={include}", "--topology=picky"]
     flags += ["--seeds=3", "--learning_rate=0.1,1e9"]
     assert call(*flags, f"--sweep_dir={there}", f"--scheduler={workers.scheduler_address}", "--tensorboard") == 3
@@ -159,10 +159,10 @@ def test_a_worker_says_what_it_has_and_what_it_lacks(tmp_path):
         worker.describe_worker("here", [], versions | {"jax": "0.1"})
     with pytest.raises(InputError, match=r"'nosuch.npz': No such file or directory; workers need the client's files"):
         worker.describe_worker("here", planned(*TINY, "--dataset=nosuch.npz"), versions)
-    include.write_text("")
+    include.write_text("", "utf-8")
     sample = planned(*TINY, f"--include={include}")
     worker.describe_worker("here", sample, versions)
-    include.write_text("# changed")
+    include.write_text("# changed", "utf-8")
     with pytest.raises(InputError, match="differs from what the client includes"):
         worker.describe_worker("here", pickle.loads(pickle.dumps(sample)), versions)
 

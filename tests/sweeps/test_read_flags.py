@@ -69,7 +69,8 @@ def test_the_flags_of_an_included_pytorch_model_are_recorded(tmp_path):
         "class Scaled(torch.nn.Module):\n"
         "    def __init__(self): super().__init__(); self.layer = torch.nn.Linear(64, 10)\n"
         "    def forward(self, x): return FLAGS.scale * self.layer(x.flatten(1))\n"
-        "def main(): print(FLAGS.job_id)\n"
+        "def main(): print(FLAGS.job_id)\n",
+        "utf-8",
     )
     experiment = build(include=[str(tmp_path / "scaled.py")], models="Scaled", algorithm="local", devices=2)
     assert [*experiment.tracer.record["flags"]] == ["scale"]
@@ -77,7 +78,7 @@ def test_the_flags_of_an_included_pytorch_model_are_recorded(tmp_path):
 
 def test_of_a_module_that_a_function_imports_only_the_members_that_it_uses_count(tmp_path, monkeypatch, scale):
     (tmp_path / "lab_flags.py").write_text(
-        "from absl import flags\ndef damp(): return 0.5\ndef name_log(): return flags.FLAGS.job_id\n"
+        "from absl import flags\ndef damp(): return 0.5\ndef name_log(): return flags.FLAGS.job_id\n", "utf-8"
     )
     monkeypatch.syspath_prepend(tmp_path)
     importlib.import_module("lab_flags").SCALE = scale

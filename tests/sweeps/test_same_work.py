@@ -114,18 +114,18 @@ def test_an_included_file_may_gain_a_comment_unless_it_has_code_that_is_not_trac
     tuning = {"select": "accuracy_mean@validation", "validation_examples": 12, "learning_rate": [0.1, 0.2]}
     repeat = partial(sweep, **settings, **tuning, output_dir=tmp_path / "sweep")
     resume = partial(train, **settings, output_dir=tmp_path / "run", checkpoint_every=2, resume=True)
-    file.write_text(source)
+    file.write_text(source, "utf-8")
     names = repeat()["cell"]
-    tested = (tmp_path / "sweep/tested.csv").read_text()
+    tested = (tmp_path / "sweep/tested.csv").read_text("utf-8")
     predicted = resume().predict(X)
-    file.write_text(f"# a comment\n{source}")
+    file.write_text(f"# a comment\n{source}", "utf-8")
     assert repeat(callbacks=[fail_if_trained])["cell"].equals(names)
-    assert (tmp_path / "sweep/tested.csv").read_text() == tested
+    assert (tmp_path / "sweep/tested.csv").read_text("utf-8") == tested
     assert ddjax.load_run(tmp_path / "run", include=[str(file)]).predict(X).equals(predicted)
     assert resume(rounds=4).summary["rounds"] == 4
     mixer = "import ddjax.mixing as m; m.MIXERS.add(m.MixerEntry('mine', m.weighted_average))"
     for edited, culprit in ((source.replace("relu", "tanh"), "model net"), (source + mixer, "included file")):
-        file.write_text(edited)
+        file.write_text(edited, "utf-8")
         for call in (repeat, partial(resume, rounds=6)):
             with pytest.raises(ddjax.InputError, match=f"{culprit}.*DDJAX_UNCHANGED"):
                 call()
@@ -191,7 +191,7 @@ def test_runs_stay_finished_with_other_line_ends_and_without_their_models(tmp_pa
     shutil.rmtree(run / "models")
     for end in ("\n", "\r\n"):
         for file in (*run.iterdir(), tmp_path / "sweep.json"):
-            file.write_text(file.read_text(), newline=end)
+            file.write_text(file.read_text("utf-8"), newline=end, encoding="utf-8")
         assert repeat(callbacks=[fail_if_trained]).equals(first)
     with pytest.raises(ddjax.InputError, match="has been deleted"):
         ddjax.load_run(run).predict(X)

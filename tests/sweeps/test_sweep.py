@@ -229,7 +229,7 @@ def test_another_sweep_is_not_mixed_in(tmp_path, capsys, finished):
     out = copied(finished, tmp_path)
     before = files(out)
     table = tmp_path / "table.csv"
-    table.write_text("x,label\n1,a\n2,b\n")
+    table.write_text("x,label\n1,a\n2,b\n", "utf-8")
     for flags, message in (
         (["--rounds=6"], "rounds=4, here 6"),
         (["--learning_rate=0.2"], "learning_rate=0.0, here 0.2"),
@@ -249,12 +249,12 @@ def test_a_sweep_of_an_earlier_version_goes_on_and_may_grow(tmp_path, capsys, fi
     """The older version had one setting less, and its cells had other names."""
     out = copied(finished, tmp_path)
     remove_checksums(out)
-    plan = json.loads((out / "sweep.json").read_text())
+    plan = json.loads((out / "sweep.json").read_text("utf-8"))
     cells = {f"old-{name}": settings for name, settings in plan["cells"].items()}
     for name, settings in cells.items():
         (out / "cells" / name.removeprefix("old-")).rename(out / "cells" / name)
         del settings["standardize"], settings["task"]
-    (out / "sweep.json").write_text(json.dumps({**plan, "cells": cells}))
+    (out / "sweep.json").write_text(json.dumps({**plan, "cells": cells}), "utf-8")
     stamps = {cell: cell.stat().st_mtime_ns for cell in (out / "cells").iterdir()}
     more = ["--algorithm=local,dsgd,local", "--devices=4,6,6"]
     assert call(*SMALL, *more, f"--sweep_dir={out}") == 0
@@ -271,21 +271,21 @@ def test_a_sweep_of_an_earlier_version_goes_on_and_may_grow(tmp_path, capsys, fi
 def test_a_file_that_changes_is_not_mixed_in(tmp_path, capsys):
     """No data, tests or graph may change; finished cells stay, and a sweep that adds nothing is not refused."""
     data, tests, edges = (tmp_path / name for name in ("data", "data.t", "graph.edges"))
-    data.write_text("".join(f"{row % 2} 1:{row / 100} 2:1\n" for row in range(100)))
-    tests.write_text("0 1:0.5\n1 2:0.5\n")
-    edges.write_text("0 1\n1 2\n2 3\n")
+    data.write_text("".join(f"{row % 2} 1:{row / 100} 2:1\n" for row in range(100)), "utf-8")
+    tests.write_text("0 1:0.5\n1 2:0.5\n", "utf-8")
+    edges.write_text("0 1\n1 2\n2 3\n", "utf-8")
     out = tmp_path / "sweep"
     flags = [*TINY, "--algorithm=dsgd", f"--dataset={data}", f"--topology=edges:{edges}", f"--sweep_dir={out}"]
     assert call(*flags) == 0
     before = files(out)
     for path, line in ((data, "1 2:3\n"), (tests, "1 1:0.7\n"), (edges, "3 0\n")):
-        text = path.read_text()
-        path.write_text(text + line)
+        text = path.read_text("utf-8")
+        path.write_text(text + line, "utf-8")
         assert call(*flags, "--seeds=2") == 2
         assert f"'{path}' has changed since other runs" in capsys.readouterr().err
         assert files(out) == before
         assert call(*flags) == 2  # the finished runs do not describe the new file
-        path.write_text(text)
+        path.write_text(text, "utf-8")
     assert call(*flags, "--seeds=2") == 0
 
 
@@ -293,7 +293,7 @@ def test_a_file_that_changes_is_not_mixed_in(tmp_path, capsys):
 def test_seeds_of_a_table_are_splits_of_one_file(tmp_path):
     """Each seed trains on different rows, which does not count as a changed file."""
     table, out = tmp_path / "table.csv", tmp_path / "sweep"
-    table.write_text("a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100)))
+    table.write_text("a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100)), "utf-8")
     flags = [f"--dataset={table}", "--target_column=b", "--devices=4", "--models=linear", "--rounds=2", "--seeds=2"]
     assert call(*flags, "--algorithm=local", "--eval_every=2", f"--sweep_dir={out}") == 0
     assert len(list((out / "cells").iterdir())) == 2
@@ -302,7 +302,7 @@ def test_seeds_of_a_table_are_splits_of_one_file(tmp_path):
 def test_a_folder_of_something_else_is_left_alone(tmp_path, capsys):
     out = tmp_path / "sweep"
     out.mkdir()
-    (out / "mine.txt").write_text("precious")
+    (out / "mine.txt").write_text("precious", "utf-8")
     assert call(*TINY, f"--sweep_dir={out}") == 2
     assert "something other than a sweep" in capsys.readouterr().err
     assert call(*TINY, f"--sweep_dir={out / 'mine.txt'}") == 2
@@ -444,7 +444,7 @@ def test_one_table_with_a_row_per_evaluation_and_a_column_per_flag(finished):
     assert pd.read_csv(finished / "failures.csv").empty
     cell = finished / "cells" / results.cell[0]
     assert {path.name for path in cell.iterdir()} == KEPT
-    assert json.loads((cell / "config.json").read_text())["flags"]["algorithm"] == "local"
+    assert json.loads((cell / "config.json").read_text("utf-8"))["flags"]["algorithm"] == "local"
 
 
 @pytest.mark.slow
@@ -460,8 +460,8 @@ def test_texts_of_users_are_no_formulas_in_spreadsheets(tmp_path):
     texts = ["=SUM(A1)", "+1+2", "-a", "@x", '=a"b', "=a,b", "plain", "-1.5", "", None]
     table = pd.DataFrame({"column": texts, "number": np.arange(10) - 5.5})
     path = tmp_path / "table.csv"
-    path.write_text(tables.csv_text(table))
-    lines = path.read_text().splitlines()[1:]
+    path.write_text(tables.csv_text(table), "utf-8")
+    lines = path.read_text("utf-8").splitlines()[1:]
     assert [line[0] for line in lines[:6]] == [" "] * 6
     assert lines[6:8] == ["plain,0.5", "-1.5,1.5"]
     again = pd.read_csv(path, skipinitialspace=True, keep_default_na=False)
@@ -486,14 +486,14 @@ def test_a_cell_that_fails_is_recorded_and_the_rest_go_on(tmp_path, capsys, monk
     printed = capsys.readouterr()
     assert "2 failed, 1 diverged" in printed.err
     assert "3/4" in printed.err
-    with (out / "failures.csv").open() as file:
+    with (out / "failures.csv").open(encoding="utf-8") as file:
         failures = {(row["algorithm"], float(row["learning_rate"])): row for row in csv.DictReader(file)}
     assert set(failures) == {("local", 1e9), ("dsgd", 0.1), ("dsgd", 1e9)}
     assert "but was 2.3 at the start; try" in failures["local", 1e9]["reason"]
     assert failures["dsgd", 0.1]["reason"] == "the roof is on fire"
     results = pd.read_csv(out / "results.csv")
     assert set(zip(results.learning_rate, results.status, strict=True)) == {(0.1, "done"), (1e9, "diverged")}
-    assert "RuntimeError" in next((out / "failed").iterdir()).read_text()
+    assert "RuntimeError" in next((out / "failed").iterdir()).read_text("utf-8")
     broken = False
     assert call(*flags, "--learning_rate=0.1,1e9") == 3  # failed cells are tried again, diverged ones are not
     assert "2/4" not in capsys.readouterr().err

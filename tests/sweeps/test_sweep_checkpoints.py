@@ -87,7 +87,7 @@ def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path
     assert "resumed at round 5" in capsys.readouterr().err
     assert read_results(killed) == read_results(saving) == read_results(whole)
     if flags is TINY:
-        next(damaged.glob("unfinished/*/checkpoints/5/progress/metadata")).write_text("{")
+        next(damaged.glob("unfinished/*/checkpoints/5/progress/metadata")).write_text("{", "utf-8")
         call(*flags, f"--sweep_dir={damaged}")
         assert re.search("(?s)is damaged.*resumed at round 4", capsys.readouterr().err)
         assert read_results(damaged) == read_results(whole)
@@ -131,15 +131,15 @@ def test_a_single_run_saves_itself_between_evaluations(tmp_path, monkeypatch):
 def test_a_checkpoint_of_other_data_is_refused_and_kept(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     text = "a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100))
-    Path("table.csv").write_text(text)
+    Path("table.csv").write_text(text, "utf-8")
     flags = [*TINY, "--dataset=table.csv", "--target_column=b", "--sweep_dir=sweep"]
     with monkeypatch.context() as patch:
         signal_at(patch, 4)
         assert call(*flags) == 143
-    Path("table.csv").write_text(text.replace("6", "8"))
+    Path("table.csv").write_text(text.replace("6", "8"), "utf-8")
     assert call(*flags) == 2
     assert "was written with other data" in capsys.readouterr().err
-    Path("table.csv").write_text(text)
+    Path("table.csv").write_text(text, "utf-8")
     assert call(*flags) == 0
     assert "resumed at round 4" in capsys.readouterr().err
 

@@ -64,7 +64,7 @@ def make_sweep(folder, sizes=SIZES, **changes):
     tables = {"results": (results[0], results), "timings": (timings[0], timings)}
     tables["failures"] = (["cell", "status", "reason", *flags], failures)
     for name, (head, rows) in tables.items():
-        with (folder / f"{name}.csv").open("w", newline="") as file:
+        with (folder / f"{name}.csv").open("w", newline="", encoding="utf-8") as file:
             writer = csv.DictWriter(file, head)
             writer.writeheader()
             writer.writerows(rows)
@@ -72,7 +72,7 @@ def make_sweep(folder, sizes=SIZES, **changes):
     cells = {row["cell"]: {"algorithm": row["algorithm"]} | parts for row in results + failures}
     versions = {"python": "3.12.0", "jax": "0.10.2"}
     about = {"command": "sweep.py --devices=4,8 <&>", "cells": cells, "versions": versions}
-    (folder / "sweep.json").write_text(json.dumps(about | {"backend": "cpu", "accelerators": ["cpu", "cpu"]}))
+    (folder / "sweep.json").write_text(json.dumps(about | {"backend": "cpu", "accelerators": ["cpu", "cpu"]}), "utf-8")
     return folder
 
 

@@ -59,7 +59,7 @@ class Step(NamedTuple):
 
 
 def blocks(page, language):
-    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
 
 
 def is_excused(text):
@@ -73,7 +73,7 @@ def file_name(block):
 
 def steps(page):
     """The steps of a page, in order. A block of the language `text` without a file name only shows output."""
-    for language, block in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL):
+    for language, block in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text("utf-8"), re.MULTILINE | re.DOTALL):
         assert language in ("bash", "python", "py", "text"), f"{page.name} has a block of the language {language!r}"
         if block.startswith("--8<--"):  # a file of `examples/`
             continue
@@ -189,7 +189,7 @@ _INPUTS = {
     "--eval_examples=1000": lambda: _write_images("fashion_mnist", (28, 28), tests=1000),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
-    "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist())),
+    "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist()), "utf-8"),
     "patients.csv": _write_patients,
     "clinc150.npz": _write_texts,
     "all-MiniLM": _write_encoder,

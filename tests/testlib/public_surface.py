@@ -63,7 +63,7 @@ def members(module: types.ModuleType) -> Iterator[str]:
 def documented(checkout: Path) -> list[str]:
     """Names on the pages of the API reference, and the names that `ddjax` and the modules in its `__all__` export."""
     ddjax = importlib.import_module("ddjax")
-    pages = "".join(page.read_text() for page in checkout.glob("docs/reference/*.md"))
+    pages = "".join(page.read_text("utf-8") for page in checkout.glob("docs/reference/*.md"))
     names = {"ddjax", *members(ddjax), *re.findall(r"^::: (\S+)", pages, re.MULTILINE)}
     for name in list(names):
         if isinstance(module := pkgutil.resolve_name(name), types.ModuleType):
@@ -94,10 +94,10 @@ def written(folder: Path) -> dict[str, list[str]]:
     found = {}
     for path in sorted(folder.iterdir()):
         if path.suffix == ".csv":
-            with path.open(newline="") as file:
+            with path.open(newline="", encoding="utf-8") as file:
                 found[path.name] = next(csv.reader(file))
         elif path.suffix == ".json":
-            found[path.name] = list(json.loads(path.read_text()))
+            found[path.name] = list(json.loads(path.read_text("utf-8")))
     return found
 
 
@@ -115,7 +115,7 @@ def main(checkout: Path, stored: Path) -> None:
         + "\n}"
         for title, section in surface.items()
     )
-    (stored / "surface.json").write_text("{" + ",\n".join(sections) + "}\n")
+    (stored / "surface.json").write_text("{" + ",\n".join(sections) + "}\n", "utf-8")
 
 
 if __name__ == "__main__":

@@ -164,12 +164,12 @@ def write_data(folder: Path) -> None:
     for size, age in rng.normal(size=(400, 2)):
         kind = "abc"[rng.integers(3)]
         lines.append(f"{size:.4f},{age:.4f},{kind},{3 * size - age + (kind == 'a'):.4f}")
-    (folder / "table.csv").write_text("\n".join(lines) + "\n")
+    (folder / "table.csv").write_text("\n".join(lines) + "\n", "utf-8")
 
 
 def kept(path: Path) -> str:
     """A table without the columns that depend on the clock or describe the settings."""
-    with path.open(newline="") as file:
+    with path.open(newline="", encoding="utf-8") as file:
         rows = list(csv.DictReader(file))
     out = io.StringIO(newline="")
     names = list(rows[0])
@@ -193,7 +193,7 @@ def record(checkout: Path, folder: Path, output: Path, run: tuple[str, str, str]
         return f"{name}: exit code {done.returncode}: {done.stderr.strip().splitlines()[-1:]}"
     for table in ("metrics.csv", "links.csv", "results.csv", "convergence.csv"):
         if (target / table).exists():
-            (output / f"{target.name}.{table}").write_text(kept(target / table))
+            (output / f"{target.name}.{table}").write_text(kept(target / table), "utf-8")
     return ""
 
 

@@ -34,6 +34,6 @@ def remove_checksums(folder):
     for path in (*folder.rglob("checksums.json"), *folder.rglob("checkpoints/*/metrics.csv")):
         path.unlink()
     for path in folder.rglob("sweep.json"):
-        plan = json.loads(path.read_text())
+        plan = json.loads(path.read_text("utf-8"))
         plan.pop("checksum", None)
-        path.write_text(json.dumps(plan, indent=1))
+        path.write_text(json.dumps(plan, indent=1), "utf-8")

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 _TESTS = Path(__file__).parents[1]
-_QUICK = {_TESTS / line for line in (_TESTS / "quick.txt").read_text().splitlines() if not line.startswith("#")}
+_QUICK = {_TESTS / line for line in (_TESTS / "quick.txt").read_text("utf-8").splitlines() if not line.startswith("#")}
 _DEFAULT_MARKERS = "not slow"  # as in pyproject.toml
 # Only the scripts that call `run_tests` select tests by their marker.
-PARTS = sorted(script.name for script in _TESTS.parent.glob(".ci/parts/*") if "run_tests " in script.read_text())
+PARTS = sorted(script.name for script in _TESTS.parent.glob(".ci/parts/*") if "run_tests " in script.read_text("utf-8"))
 
 
 def pytest_addoption(parser):

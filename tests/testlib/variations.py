@@ -32,7 +32,7 @@ def _write_files():
     x, y = draw_images(rng)
     np.savez(FILES / "other.npz", x=x[::-1] + 1, y=y)
     rows = [f"{a:.3f},{b:.3f},{n % 2},{label}" for n, (a, b, label) in enumerate(zip(*x[:, 0, :2].T, y, strict=True))]
-    (FILES / "table.csv").write_text("\n".join(["a,b,odd,y", *rows]))
+    (FILES / "table.csv").write_text("\n".join(["a,b,odd,y", *rows]), "utf-8")
     # The order of the labels depends on the encoding, and every fifth line begins with a minus sign.
     marked = [f"{'-++++'[n % 5]}{n / 7:.3f},{n % 5 / 3:.3f},{'zéā'[label]}" for n, label in enumerate(y)]
     (FILES / "marked.csv").write_text("\n".join(["a,b,y", *marked]), encoding="utf-8")

@@ -3,9 +3,9 @@
 import collections
 import os
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 
+from ddjax.commands import quote
 from ddjax.data.labels import join_names
 from ddjax.data.patterns import compile_pattern
 from ddjax.data.readers.files import Parts
@@ -15,7 +15,7 @@ _SEPARATOR = re.compile(r"([-_. ]+)")
 
 def format_flag(folder: str, pattern: str) -> str:
     """Return the flag for a pattern that is relative to `folder`, ready to be copied into a shell."""
-    return f"--dataset={shlex.quote(os.path.join(folder, pattern))}"
+    return f"--dataset={quote(os.path.join(folder, pattern))}"
 
 
 def write_pattern(files: Sequence[Parts], fields: Mapping[int, str], name: str = "") -> str:

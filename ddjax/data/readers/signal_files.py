@@ -5,7 +5,6 @@ import csv
 import itertools
 import os
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ddjax.commands import quote
 from ddjax.data.labels import join_names
 from ddjax.data.limits import check_memory
 from ddjax.data.preprocessing.parallel import map_files
@@ -248,7 +248,7 @@ def _parse_values(file: Path, names: Sequence[str], rows: Sequence[Sequence[str]
         sample = quote_text(rows[-1][names.index(textual[0])])
         raise InputError(
             f"{file} is read as one signal, but its column {textual[0]!r} holds {sample}, not plain numbers; use "
-            f"--ignore_columns={shlex.quote('+'.join(textual))}; if each row is an example instead, name the folders "
+            f"--ignore_columns={quote('+'.join(textual))}; if each row is an example instead, name the folders "
             "of the classes label=CLASS, and give their parent folder with --target_column=label"
         )
     if is_wrong.any():
@@ -267,8 +267,7 @@ def _interpolate_gaps(file: Path, names: Sequence[str], values: np.ndarray) -> i
         if not len(steps):
             name = names[place]
             raise InputError(
-                f"{file} has no value in its column {name!r}; remove the file, or use "
-                f"--ignore_columns={shlex.quote(name)}"
+                f"{file} has no value in its column {name!r}; remove the file, or use --ignore_columns={quote(name)}"
             )
         values[gaps, place] = np.interp(gaps, steps, values[steps, place])
     return int(missing.sum())

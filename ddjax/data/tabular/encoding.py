@@ -2,12 +2,12 @@
 
 import collections
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+from ddjax.commands import quote
 from ddjax.data.dataset import Column
 from ddjax.data.labels import differ_in_case
 from ddjax.data.preprocessing.sentinels import sentinel_notes
@@ -85,7 +85,7 @@ def _fit_column(table: Table, name: str, column: ParsedColumn, train: np.ndarray
         count = f"a value in only {len(present)}" if len(present) else "no value in any"
         return _Fault(f"has {count} of the {len(train)} training rows")
     spelling = column.note.partition(" holds ")[2] if max(map(len, texts)) <= 30 else ""
-    remedy = f"--input_key={shlex.quote(name)} to learn from texts" + (f" (it holds {spelling})" if spelling else "")
+    remedy = f"--input_key={quote(name)} to learn from texts" + (f" (it holds {spelling})" if spelling else "")
     return _Fault(f"has {len(categories)} different texts, too many for categories", remedy)
 
 
@@ -110,7 +110,7 @@ def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], ignored:
     reasons = [f"column {name!r} {fault.reason}" for name, fault in faults.items()]
     if len(reasons) > _MOST_REASONS:
         reasons[_MOST_REASONS - 1 :] = [f"{len(reasons) - _MOST_REASONS + 1} more columns are unusable"]
-    flag = f"--ignore_columns={shlex.quote('+'.join([*ignored, *faults]))}"
+    flag = f"--ignore_columns={quote('+'.join([*ignored, *faults]))}"
     alternative = next((f", or {fault.remedy}" for fault in faults.values() if fault.remedy), "")
     return InputError(f"{table.path}: {'; '.join(reasons)}; use {flag}{alternative}")
 

@@ -2,11 +2,11 @@
 
 import contextlib
 import re
-import shlex
 from functools import partial
 
 import numpy as np
 
+from ddjax.commands import quote
 from ddjax.data.examples import Splits, interpret_split
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.partitions import index_file
@@ -63,7 +63,7 @@ def divide_by_split(splits: Splits, options: ReadOptions) -> Splits:
     filled = table.without_empty_rows()
     values = np.array(filled.texts(column) if column else filled.file_splits)
     names = {str(value): interpret_split(value) for value in np.unique(values)}
-    remedy = f"--ignore_columns={shlex.quote(column)} draws a random test set instead"
+    remedy = f"--ignore_columns={quote(column)} draws a random test set instead"
     for value in (value for value, name in names.items() if not name):
         raise InputError(
             f"{table.path}: column {column!r} has {value!r} on {filled.at(int((values == value).argmax()))}, but a "
@@ -129,7 +129,7 @@ def merge_one_hot_labels(table: Table, options: ReadOptions) -> Table:
     for row in np.flatnonzero(marks.sum(1) != 1).tolist():
         raise InputError(
             f"{table.path}: {table.at(row)} marks {marks[row].sum():g} classes instead of one; to predict a single "
-            f"column, name it, as in --target_column={shlex.quote(names[0])}"
+            f"column, name it, as in --target_column={quote(names[0])}"
         )
     note = f"the columns {join_names(names)} are one-hot labels"
     table = table._replace(data=table.data.drop_columns(names), notes=(*table.notes, note))

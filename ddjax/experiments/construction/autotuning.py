@@ -255,7 +255,7 @@ class _Search(Generic[E]):
         """Write the strategies into the cache, unless the search was interrupted; ignore write errors."""
         if math.isfinite(self._elapsed()) and path and not (self._mesh.is_multi_process and jax.process_index()):
             with contextlib.suppress(OSError):
-                path.write_text(json.dumps(self.strategies) + "\n")
+                path.write_text(json.dumps(self.strategies) + "\n", "utf-8")
 
     def describe(self) -> str:
         """Return a sentence with the chosen strategies, their speedup, and the number of candidates timed."""

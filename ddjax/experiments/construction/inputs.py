@@ -50,7 +50,7 @@ from ddjax.models.modules import is_users_jax_model, rename_weights
 from ddjax.models.parameters import load_weights
 from ddjax.models.views import measure_view_share
 from ddjax.networks import TOPOLOGIES, Topology, as_network
-from ddjax.registry import BoundSpec, bound_objects
+from ddjax.registry import BoundSpec, bound_objects, partition_spec
 from ddjax.types import Problem
 
 FOR_CLASSES = select_fields(lambda field: field.needs_classes).keys()
@@ -127,7 +127,7 @@ def training_examples(settings: Settings) -> int:
 
 def _model_names(settings: Settings) -> list[str]:
     """Return the names of the models that devices have."""
-    names = [group.partition(":")[0] for group in settings.models.split("+")]
+    names = [partition_spec(group)[0] for group in settings.models.split("+")]
     return [*dict.fromkeys([*names, *filter(None, [settings.proxy, settings.server_model])])]
 
 
@@ -546,7 +546,7 @@ def weight_files(flags: Mapping[str, Any]) -> dict[str, str]:
       {'mlp': 'a.safetensors'}
     """
     text = flags["weights"]
-    names = [part.partition(":")[0] for part in flags["models"].split("+")]
+    names = [partition_spec(part)[0] for part in flags["models"].split("+")]
     names = list(dict.fromkeys([*names, *filter(None, [flags["proxy"]])]))
     start, *parts = re.split(rf"(?:^|\+)({'|'.join(map(re.escape, names))}):", text)
     if start and (parts or len(names) > 1):

@@ -9,6 +9,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.options.settings import Settings
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.hub_files import Origin, pin_origins, resolve_place
+from ddjax.registry import partition_spec
 
 
 def record_models(settings: Settings) -> dict[str, Any]:
@@ -50,7 +51,7 @@ def find_new_places(stored: str, models: str) -> dict[str, str]:
     Raises:
       InputError: the two values differ in anything but the locations of pretrained models.
     """
-    before, after = ([group.partition(":") for group in text.split("+")] for text in (stored, models))
+    before, after = ([partition_spec(group) for group in text.split("+")] for text in (stored, models))
     pairs = [*zip(before, after, strict=False)]
     places = {old: new for (old, _, _), (new, _, _) in pairs if old != new}
     same_counts = len(before) == len(after) and all(new in ("", old) for (_, _, old), (_, _, new) in pairs)
@@ -64,4 +65,4 @@ def find_new_places(stored: str, models: str) -> dict[str, str]:
 
 def list_models(flags: Mapping[str, Any]) -> list[str]:
     """List the names of the models of a run, followed by that of its proxy model, which may be empty."""
-    return [*(group.partition(":")[0] for group in flags["models"].split("+")), flags["proxy"]]
+    return [*(partition_spec(group)[0] for group in flags["models"].split("+")), flags["proxy"]]

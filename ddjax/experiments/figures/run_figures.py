@@ -36,7 +36,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title
 from ddjax.experiments.storage.configs import holds_sweep, read_config
 from ddjax.experiments.storage.costs import describe_simulated_costs, recompute_simulated_costs
-from ddjax.experiments.storage.files import write_atomically
+from ddjax.experiments.storage.files import find_newest, write_atomically
 from ddjax.mixing import ATTACKS
 
 # Settings that do not distinguish curves.
@@ -68,7 +68,7 @@ def _read_curve(folder: Path, clock: str, include: Sequence[str] = ()) -> tuple[
     """
     config = _read_run_config(folder)
     try:
-        with (folder / "metrics.csv").open(encoding="utf-8", newline="") as file:
+        with find_newest(folder / "metrics.csv").open(encoding="utf-8", newline="") as file:
             rows = list(csv.DictReader(file))
         columns = {name: np.array([float(row[name] or "nan") for row in rows]) for name in rows[0]}
         columns["megabytes"] = _megabytes_per_device(columns, int(config["flags"]["devices"]))

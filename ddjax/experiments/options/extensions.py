@@ -205,7 +205,9 @@ def read_sources(paths: Iterable[str]) -> dict[str, bytes]:
     """Return name → content of Python files, and of the modules that they import from their folders."""
     files: dict[str, bytes] = {}
     for path in (Path(text).expanduser().resolve() for text in paths):
-        files |= {str(file.relative_to(path.parent)): file.read_bytes() for file in [path, *_find_local_imports(path)]}
+        files |= {
+            file.relative_to(path.parent).as_posix(): file.read_bytes() for file in [path, *_find_local_imports(path)]
+        }
     return files
 
 

@@ -25,7 +25,7 @@ from ddjax.experiments.options.objects import ObjectNames
 from ddjax.learning.optimizers import has_own_learning_rate
 from ddjax.models.recognition import is_pair
 from ddjax.networks.node_counts import count_nodes
-from ddjax.registry import as_spec, bound_objects
+from ddjax.registry import as_spec, bound_objects, partition_spec
 from ddjax.schedules import SCHEDULES, is_complete_schedule
 
 
@@ -148,7 +148,7 @@ def _convert_axes(
         axes["models"] = [names.name_models(item, counts[0]) for item in models]
     if weights is not None:
         specs = "+".join([*axes.get("models", ()), *axes.get("proxy", ())]).split("+")
-        stems = {spec.partition(":")[0] for spec in specs}
+        stems = {partition_spec(spec)[0] for spec in specs}
         axes["weights"] = ["" if item is None else names.name_weights(item, stems) for item in weights]
     return axes
 

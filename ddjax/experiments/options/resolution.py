@@ -33,7 +33,7 @@ from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rat
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.models import MODELS
 from ddjax.models.hub import is_pretrained
-from ddjax.registry import ConfiguredEntry, Registry
+from ddjax.registry import ConfiguredEntry, Registry, partition_spec
 from ddjax.schedules import is_complete_schedule
 
 # Settings that choose an entry of a registry, which may use settings of its own, in the order of the checks.
@@ -230,7 +230,7 @@ def apply_entry_presets(settings: Settings) -> Settings:
 
 def _applies_activation(model: str) -> bool:
     """Return whether a model, named as in `mlp:4`, applies `--activation`; no pretrained model is loaded for this."""
-    name = model.partition(":")[0]
+    name = partition_spec(model)[0]
     return MODELS[name].activates if name in MODELS else not is_pretrained(name)
 
 

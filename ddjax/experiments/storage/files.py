@@ -13,7 +13,7 @@ from typing import IO, Any, BinaryIO
 
 import filelock
 
-from ddjax.errors import InputError
+from ddjax.errors import InputError, warn_user
 
 _LOCK = ".lock"
 _FORMULA = re.compile(r"\s*[=+\-@]\s*\S")
@@ -197,9 +197,49 @@ def atomic_output_path(path: Path) -> Iterator[Path]:
     try:
         yield temporary
         with errors_with_filename(path):
-            temporary.replace(path)
+            _replace_file(temporary, path)
     finally:
         temporary.unlink(missing_ok=True)
+
+
+def _replace_file(new: Path, path: Path) -> None:
+    """Rename a file; a table goes beside `path` while another program locks that, as spreadsheets do on Windows."""
+    if path.suffix != ".csv":
+        new.replace(path)
+        return
+    spare = _name_spare(path)
+    try:
+        new.replace(path)
+    except PermissionError:
+        if not spare.exists():
+            warn_user(f"{str(path)!r} is open in another program or read-only, so its new rows are in {spare.name}")
+        new.replace(spare)
+    else:
+        with contextlib.suppress(OSError):
+            spare.unlink()
+
+
+def _name_spare(table: Path) -> Path:
+    return table.with_suffix(".new.csv")
+
+
+def find_newest(table: Path) -> Path:
+    """Return the file that was written beside a table while that was locked, or else the table itself."""
+    spare = _name_spare(table)
+    return spare if spare.exists() else table
+
+
+def find_writable(table: Path) -> Path:
+    """Return the file in which to change a table: the table itself or, while that is locked, a copy beside it."""
+    try:
+        if find_newest(table) != table:
+            _name_spare(table).replace(table)
+        elif table.exists():
+            table.open("ab").close()
+    except PermissionError:
+        if find_newest(table) == table:
+            write_atomically(table, table.read_bytes())
+    return find_newest(table)
 
 
 def truncate_file(path: Path, length: int) -> None:

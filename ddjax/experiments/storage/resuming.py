@@ -3,13 +3,14 @@
 import contextlib
 import dataclasses
 import re
-import shlex
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.fingerprints import Fingerprint
+from ddjax.commands import quote
+from ddjax.data.digests import upgrade_digests
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
@@ -30,7 +31,7 @@ from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.objects import bind_components, list_code, list_included_files, object_digests
 from ddjax.experiments.options.parameters import replace_settings, setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.settings import Settings, get_conventions
 from ddjax.experiments.storage.code_changes import check_code, read_record
 from ddjax.experiments.storage.configs import read_config
 from ddjax.experiments.storage.files import is_vacant
@@ -94,7 +95,7 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
         places = [str(copy) if copy.is_file() else file for copy, file in zip(copies, files, strict=True)]
         raise InputError(
             "cannot resume: the run needs Python code, which ddjax executes only if you name it; if you trust it, add "
-            + " ".join(f"--include={shlex.quote(place)}" for place in places)
+            + " ".join(f"--include={quote(place)}" for place in places)
         )
     if strange := [name for name in config["flags"] if name not in definitions]:
         raise InputError(
@@ -281,7 +282,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
     Raises:
       InputError: the data or the graph have changed since the run began, or this version reads them differently.
     """
-    saved = config.get("data", {})
+    saved = _read_saved_data(settings, config)
     metadata = ignore_rounding(metadata, saved)
     for former, path in zip(*map(auxiliary_files, (config["flags"], settings.values())), strict=True):
         if path in metadata["files"] and saved["files"].get(former) != metadata["files"][path]:
@@ -322,9 +323,16 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
     )
 
 
+def _read_saved_data(settings: Settings, config: Mapping[str, Any]) -> dict[str, Any]:
+    saved = dict(config.get("data", {}))
+    if "files" in saved:
+        saved["files"] = upgrade_digests(saved["files"], get_conventions(settings).skips_hidden_files)
+    return saved
+
+
 def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
     """Raise `InputError` if the data of a finished run have changed; missing files are not an error."""
-    saved = config.get("data", {})
+    saved = _read_saved_data(settings, config)
     try:
         changed = [path for path, digest in file_digests(settings).items() if digest not in saved["files"].values()]
         if "data_dir" in resolve_settings(settings).used and current_input_digest(settings) != saved["digest"]:

@@ -29,6 +29,8 @@ from ddjax.experiments.storage.files import (
     csv_text,
     errors_with_filename,
     escape_formula,
+    find_newest,
+    find_writable,
     truncate_file,
     write_atomically,
 )
@@ -37,6 +39,7 @@ from ddjax.experiments.storage.resuming import check_data, check_files, check_re
 from ddjax.experiments.storage.trace_changes import TRACES, Record
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
 from ddjax.phrases import format_count
+from ddjax.registry import partition_spec
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot
 from ddjax.simulation.checkpoint import HostCheckpoints, UnreadableError, list_steps
 
@@ -88,6 +91,7 @@ class RunFolder:
         self.checkpoints._tables = [self._metrics]
         try:
             if settings.resume:
+                broadcast_from_first_process(self._require_closed_tables)
                 self._verify_checkpoints()
                 self._repair_metrics()
                 broadcast_from_first_process(self._index_tables)
@@ -100,7 +104,7 @@ class RunFolder:
         settings = self._settings
         stamp = datetime.datetime.now().strftime("%Y%m%d-%H%M%S")
         source = split_pattern(settings.dataset)[0].absolute() if is_pattern(settings.dataset) else settings.dataset
-        name = Path(str(source).split(":")[0]).name.split(".")[0]
+        name = Path(partition_spec(str(source))[0]).name.split(".")[0]
         name = name.encode(errors="ignore").decode()  # TensorBoard opens only folders whose names are UTF-8
         default = f"runs/{settings.algorithm.replace(':', '_')}-{name}-{stamp}"
         lock = FolderLock(settings.output_dir, default, settings.resume, ", or continue with --resume")
@@ -112,6 +116,12 @@ class RunFolder:
             raise
         self._lock = lock
         return str(lock.path)
+
+    def _require_closed_tables(self) -> str:
+        for table in self._metrics, self._devices:
+            if find_writable(table) != table:
+                raise InputError(f"cannot resume: {str(table)!r} is open in another program; close it")
+        return ""
 
     def _index_tables(self) -> str:
         """Find where each round begins in the CSV files; raise `InputError` if one is damaged."""
@@ -252,6 +262,9 @@ class RunFolder:
 
     def close(self) -> None:
         """Release the folder, and remove it if nothing was written into it."""
+        for table in (self._metrics, self._devices) if self._has_rows else ():
+            with contextlib.suppress(OSError):
+                find_writable(table)  # the user may have closed it since the last row
         if self._lock:
             self._lock.release()
 
@@ -263,7 +276,7 @@ class RunFolder:
         Raises:
           InputError: the file is missing or damaged.
         """
-        return _read_rows(self._metrics)
+        return _read_rows(find_newest(self._metrics))
 
     def create(self, experiment: Experiment, resumed_round: int = 0) -> None:
         """Write `config.json`; when resuming, also remove the CSV rows from the round of the checkpoint onwards.
@@ -323,12 +336,12 @@ class RunFolder:
     def amend(self, row: dict) -> None:
         """Replace the row that `add` has just appended to `metrics.csv`."""
         if self._writes:
-            truncate_file(self._metrics, self._last_row_start)
+            truncate_file(find_writable(self._metrics), self._last_row_start)
             self._last_row_start = _append_rows(self._metrics, [row])
 
     def replace_last(self, row: dict, devices: Sequence[dict]) -> None:
         """Replace the rows of the last evaluation with `row` in `metrics.csv` and with `devices` in `devices.csv`."""
-        for path in (self._metrics, self._devices):
+        for path in map(find_writable, (self._metrics, self._devices)):
             truncate_file(path, _round_offsets(path, b"round,")[row["round"]])
         self.add(row, devices)
 
@@ -368,13 +381,15 @@ def _read_rows(path: Path) -> list[dict[str, str]]:
 def _append_rows(path: Path, rows: Sequence[dict]) -> int:
     """Append rows to a CSV file, with the header or the columns that it lacks; return the offset of the first row."""
     with errors_with_filename(path):
-        with path.open("a+", newline="") as file:
+        with find_writable(path).open("a+", encoding="utf-8", newline="") as file:
             file.seek(0)
             table = csv.DictReader(file)
             columns = list(dict.fromkeys([*(table.fieldnames or ()), *rows[0]]))
-            if table.fieldnames and columns != list(table.fieldnames):
-                write_atomically(path, csv_text(dict.fromkeys(columns, "") | row for row in table))
-        with path.open("a", encoding="utf-8", newline="") as file:
+            has_new_columns = table.fieldnames and columns != list(table.fieldnames)
+            widened = csv_text(dict.fromkeys(columns, "") | row for row in table) if has_new_columns else None
+        if widened is not None:  # Windows replaces no file that is still open
+            write_atomically(path, widened)
+        with find_writable(path).open("a", encoding="utf-8", newline="") as file:
             writer = csv.DictWriter(file, columns, restval="")
             if file.tell() == 0:
                 writer.writeheader()

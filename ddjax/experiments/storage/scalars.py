@@ -114,10 +114,10 @@ def _offset_of_round(path: Path, round: int) -> int:
     end = 0
     with path.open("rb") as file:
         while len(head := file.read(12)) == 12:
-            content = file.read(int.from_bytes(head[:8], "little") + 4)[:-4]
-            if len(content) < int.from_bytes(head[:8], "little"):  # cut short
+            length = int.from_bytes(head[:8], "little")
+            if file.tell() + length + 4 > path.stat().st_size:  # cut short
                 break
-            event = Event.FromString(content)
+            event = Event.FromString(file.read(length + 4)[:-4])
             if event.HasField("summary") and event.step >= round:
                 break
             end = file.tell()

@@ -4,7 +4,6 @@ import contextlib
 import functools
 import json
 import operator
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,7 +14,7 @@ import numpy as np
 import optax
 from flax import nnx
 
-from ddjax.commands import command_invocation
+from ddjax.commands import command_invocation, quote
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError, changed_parameters_message, unknown_name_error, warn_user
@@ -377,7 +376,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             places = [str(self._folder / "models" / name) for name in files]
             raise InputError(
                 f"model {model!r} comes from a Python file, which runs only if you name it: "
-                + " ".join(f"--include={shlex.quote(place)}" for place in places)
+                + " ".join(f"--include={quote(place)}" for place in places)
                 + f", or load_run({str(self._folder)!r}, include={places})"
             )
         inputs = metadata["inputs"]
@@ -414,7 +413,7 @@ def _soft_decisions(groups: tuple[Group, ...], mean: bool, devices: tuple[Device
 def _explain_missing_models(folder: Path) -> str:
     """Say why a run has no trained models."""
     start = f"{str(folder)!r} holds no trained models, because"
-    path = shlex.quote(str(folder))
+    path = quote(str(folder))
     resume = f"{command_invocation('train')} --resume --output_dir={path}"
     try:
         summary = json.loads((folder / "summary.json").read_text("utf-8"))

@@ -32,7 +32,7 @@ from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.configs import holds_sweep, read_config
-from ddjax.experiments.storage.files import align_columns, csv_text
+from ddjax.experiments.storage.files import align_columns, csv_text, find_newest
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.trained.code import check_included_files, match_trained_model, warn_of_changed_model
 from ddjax.experiments.trained.models import TrainedModels, channels_first
@@ -132,7 +132,7 @@ class TrainedRun:
         import pandas as pd  # slow to import
 
         if not self._contents:
-            return pd.read_csv(self.path / "metrics.csv")
+            return pd.read_csv(find_newest(self.path / "metrics.csv"))
         return pd.read_csv(io.StringIO(csv_text(align_columns(self._contents.rows))))
 
     @functools.cached_property

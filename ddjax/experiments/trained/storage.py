@@ -6,6 +6,8 @@ Reading such a file executes no code. The file's metadata say which device each 
 import functools
 import json
 import math
+import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -215,9 +217,10 @@ def save_models(folder: Path, models: Sequence[Trained], include: Sequence[str])
 
 def format_model_files(models: Sequence[Trained], include: Sequence[str]) -> Iterator[tuple[str, str | bytes]]:
     """Yield the name within the folder of a run and the content, for each file that `save_models` writes."""
-    for number, trained in enumerate(models):
-        name = trained.model.replace("/", "_")
-        name = name if [m.model for m in models].count(trained.model) == 1 else f"{name}_{number}"
+    names = [re.sub(r'[<>:"/\\|?*]', "_", trained.model) for trained in models]
+    repeats = Counter(map(str.casefold, names))  # the disks of Windows and macOS ignore letter case
+    for number, (name, trained) in enumerate(zip(names, models, strict=True)):
+        name = name if repeats[name.casefold()] == 1 else f"{name}_{number}"
         fields = {field: value for field, value in trained._asdict().items() if field not in ("params", "frozen")}
         if trained.frozen:
             fields["frozen"] = [*trained.frozen]

@@ -92,7 +92,7 @@ def _digest_build() -> str:
     The CPU features are included because different machines of a cluster may share one cache folder.
     """
     information = Path("/proc/cpuinfo")
-    text = information.read_text() if information.exists() else platform.node()
+    text = information.read_text("utf-8") if information.exists() else platform.node()
     features = re.findall(r"^(?:flags|Features)\s*:(.*)", text, re.MULTILINE)[:1] or [platform.node()]
     build = repr((features, platform.libc_ver(), jaxlib.__version__, os.environ.get("CXX"), _OPTIONS)).encode()
     sources = sorted(path for path in _SOURCES.iterdir() if path.suffix in (".cc", ".h"))

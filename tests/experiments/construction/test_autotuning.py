@@ -118,7 +118,7 @@ def test_given_settings_stay_and_the_cache_follows_the_program(timed, cache):
     again = build(dataclasses.replace(settings, seed=1, learning_rate=0.01, rounds=9))
     assert (again.resolved.settings.mixing_product, timed) == ("gather", [])
     (path,) = cache.iterdir()
-    path.write_text(path.read_text()[:9])
+    path.write_text(path.read_text("utf-8")[:9], "utf-8")
     assert build(settings).tuning.strategies == {"mixing_product": "gather"}
     assert timed
     build(dataclasses.replace(settings, batch_size=8))
@@ -153,8 +153,8 @@ def test_a_resumed_run_keeps_its_strategies(timed, cache, tmp_path, monkeypatch,
     assert call(*FLAGS, "--rounds=6", "--device_chunk=1", "--mixing_product=gather", f"--output_dir={by_hand}") == 0
     assert rows(folder) == rows(by_hand)
     # Other hardware is timed again, except for the mixing, on which the checkpoint depends.
-    config = json.loads((folder / "config.json").read_text())
-    (folder / "config.json").write_text(json.dumps(config | {"accelerators": ["another chip"]}))
+    config = json.loads((folder / "config.json").read_text("utf-8"))
+    (folder / "config.json").write_text(json.dumps(config | {"accelerators": ["another chip"]}), "utf-8")
     assert call("--resume", "--rounds=8", f"--output_dir={folder}") == 0
     assert {timing.mixing_product for timing in timed} == {"gather"}
 
@@ -165,7 +165,7 @@ def test_a_sweep_times_each_program_once(timed, tmp_path, monkeypatch, capsys):
     flags = [*FLAGS, "--device_chunk=2", "--seeds=2", f"--sweep_dir={tmp_path / 'sweep'}"]
     assert sweep(*flags, "--autotune") == 0
     assert capsys.readouterr().out.count("trying --mixing_product=gather") == 1
-    configs = [json.loads(path.read_text()) for path in tmp_path.glob("sweep/cells/*/config.json")]
+    configs = [json.loads(path.read_text("utf-8")) for path in tmp_path.glob("sweep/cells/*/config.json")]
     assert [config["flags"]["mixing_product"] for config in configs] == ["gather"] * 2
     assert sweep(*flags) == 0
     assert "2 done already" in capsys.readouterr().out

@@ -27,7 +27,7 @@ def test_scores_are_those_of_the_first_test_set_and_of_a_count_by_hand(tmp_path,
         for kind in ("mean", "min"):
             assert row[f"accuracy_extra_{kind}"] == row[f"accuracy_{kind}"]
     assert len(evaluations) == 3
-    devices = [*csv.DictReader((output / "devices.csv").open())]
+    devices = [*csv.DictReader((output / "devices.csv").open(encoding="utf-8"))]
     assert [row["accuracy_extra"] for row in devices] == [row["accuracy"] for row in devices]
     np.savez(extra, x=X[60:], y=(Y[60:] + 1) % 3)
     assert call("--resume", "--rounds=9", f"--output_dir={output}") == 2

@@ -79,9 +79,11 @@ def test_a_resumed_run_has_the_same_scores(tmp_path, capsys):
     assert call(*flags, "--rounds=3", "--checkpoint_every=3", f"--output_dir={tmp_path / 'cut'}") == 0
     assert call("--resume", "--rounds=6", f"--output_dir={tmp_path / 'cut'}") == 0
     assert rows(tmp_path / "whole") == rows(tmp_path / "cut")
-    tables = [(tmp_path / name / "devices.csv").read_text() for name in ("whole", "cut")]
+    tables = [(tmp_path / name / "devices.csv").read_text("utf-8") for name in ("whole", "cut")]
     assert tables[0] == tables[1]
-    assert (tmp_path / "whole" / "confusion.csv").read_text() == (tmp_path / "cut" / "confusion.csv").read_text()
+    assert (tmp_path / "whole" / "confusion.csv").read_text("utf-8") == (tmp_path / "cut" / "confusion.csv").read_text(
+        "utf-8"
+    )
     last = [row["accuracy_private"] for row in csv.DictReader(tables[0].splitlines())][-4:]
     scores = [float(text) for text in last if text]
     assert 0 < len(scores) < 4  # some devices have no test
@@ -97,14 +99,20 @@ def test_personal_steps_add_scores_to_the_last_row_and_change_no_other_number(tm
     flags = [*FAST, "--algorithm=fedavg", "--private_test=0.3", "--personal_steps=0,4", "--examples_per_device=20"]
     assert sweep(*flags, "--host_devices=1", f"--sweep_dir={tmp_path}") == 0
     (plain, personal) = (
-        [row for row in csv.DictReader((tmp_path / "results.csv").open()) if row["personal_steps"] == steps]
+        [
+            row
+            for row in csv.DictReader((tmp_path / "results.csv").open(encoding="utf-8"))
+            if row["personal_steps"] == steps
+        ]
         for steps in ("0", "4")
     )
     names = [name for name in plain[0] if name != "cell" and "personal" not in name]
     assert [[row[name] for name in names] for row in plain] == [[row[name] for name in names] for row in personal]
     assert [row["accuracy_personal_mean"] for row in (*plain, *personal[:-1])] == [""] * 5
     (folder,) = (tmp_path / "cells" / row["cell"] for row in personal[-1:])
-    scores = [float(row["accuracy_personal"]) for row in csv.DictReader((folder / "devices.csv").open())]
+    scores = [
+        float(row["accuracy_personal"]) for row in csv.DictReader((folder / "devices.csv").open(encoding="utf-8"))
+    ]
     assert float(personal[-1]["accuracy_personal_mean"]) == pytest.approx(np.mean(scores))
     assert summary(folder)["accuracy_personal_min"] == pytest.approx(min(scores))
 

@@ -68,7 +68,7 @@ def test_a_run_finds_its_model_and_refuses_another_tokenizer(tmp_path, monkeypat
     assert "must repeat --models=./tiny" in one_line(capsys)
     np.testing.assert_array_equal(ddjax.load_run("run", models="./moved").models[0](TEXTS), before)
     assert call("--resume", "--output_dir=run", "--rounds=2", "--models=./moved") == 0
-    config = json.loads(Path("run/config.json").read_text())
+    config = json.loads(Path("run/config.json").read_text("utf-8"))
     assert config["data"]["pretrained"]["./tiny"]["place"] == str(tmp_path / "moved")
 
 
@@ -83,7 +83,7 @@ def cache(tmp_path, monkeypatch):
 
 def publish(cache, commit, words, absent=("modules.json", "sentence_bert_config.json")):
     save_bert(cache / "snapshots" / commit, words)
-    (cache / "refs/main").write_text(commit)
+    (cache / "refs/main").write_text(commit, "utf-8")
     (cache / ".no_exist" / commit).mkdir(parents=True)
     for file in absent:
         (cache / ".no_exist" / commit / file).touch()
@@ -107,15 +107,17 @@ def test_offline_the_pooling_is_not_guessed(cache):
 
 def test_code_in_the_folder_of_a_model_is_not_executed(capsys):
     Path("coded").mkdir()
-    Path("coded/own.py").write_text("print('executed')\n")
-    Path("coded/config.json").write_text(json.dumps({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}))
+    Path("coded/own.py").write_text("print('executed')\n", "utf-8")
+    Path("coded/config.json").write_text(
+        json.dumps({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}), "utf-8"
+    )
     for function in (hub.Pretrained, hub.load_language_model):
         with pytest.raises(InputError, match="needs Python code of its own"):
             function("./coded")
     assert not capsys.readouterr().out
     save_bert("kernel")
-    config = json.loads(Path("kernel/config.json").read_text())
-    Path("kernel/config.json").write_text(json.dumps(config | {"attn_implementation": "some/kernel"}))
+    config = json.loads(Path("kernel/config.json").read_text("utf-8"))
+    Path("kernel/config.json").write_text(json.dumps(config | {"attn_implementation": "some/kernel"}), "utf-8")
     assert hub.Pretrained("./kernel").network.config._attn_implementation == "sdpa"
 
 
@@ -123,9 +125,9 @@ def test_code_in_the_folder_of_a_model_is_not_executed(capsys):
 def test_texts_get_the_prefix_of_their_model(name, capsys):
     save_bert(name)
     if name == "./prompted":
-        Path(name, "modules.json").write_text(json.dumps([{"type": "models.Transformer", "path": ""}]))
+        Path(name, "modules.json").write_text(json.dumps([{"type": "models.Transformer", "path": ""}]), "utf-8")
         prompts = {"prompts": {"query": "query: "}, "default_prompt_name": "query"}
-        Path(name, "config_sentence_transformers.json").write_text(json.dumps(prompts))
+        Path(name, "config_sentence_transformers.json").write_text(json.dumps(prompts), "utf-8")
     np.savez("long.npz", x_train=[*TEXTS, "very " * 5, "bad"], y_train=[0, 1, 0, 1], x_test=TEXTS, y_test=[0, 1])
     assert features.main(["features", name, "long.npz"]) == 0
     output = capsys.readouterr().out

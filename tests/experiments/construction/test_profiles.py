@@ -29,7 +29,7 @@ def step_of(*flags):
 def test_operations_are_those_of_the_matrix_products(tmp_path, monkeypatch):
     """On 8 × 8 images of 10 classes, with minibatches of 16 private and 20 reference examples."""
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "one.csv").write_text(f"{HEAD}\n1,8,8,0,1,1\n")
+    (tmp_path / "one.csv").write_text(f"{HEAD}\n1,8,8,0,1,1\n", "utf-8")
     linear, reference = 2 * 640, "--reference_batch_size=20"
     assert step_of("--algorithm=dsgd") == (16 * 2 * linear, 0)  # no gradient of the inputs
     assert step_of(reference) == (36 * 2 * linear, 0)
@@ -125,14 +125,14 @@ def test_what_a_run_says_of_time_and_energy(tmp_path, capsys):
     run = [*FAST, "--algorithm=local", "--clock=phones", f"--output_dir={out}", "--checkpoint_every=3"]
     assert call(*run, "--target_accuracy=0.01") == 0
     seconds = 6 * 16 * 4 * 640 / (1e9 * PROFILES["phones"].build().gflops)
-    with (out / "metrics.csv").open() as file:
+    with (out / "metrics.csv").open(encoding="utf-8") as file:
         rows = list(csv.DictReader(file))
     assert [float(row["seconds_phones"]) for row in rows] == pytest.approx([0, seconds / 2, seconds])
     assert float(rows[-1]["joules_phones"]) == pytest.approx(seconds * PROFILES["phones"].build().compute_watts)
     assert summary(out)["target_accuracy"]["0.01"]["seconds_phones"] == 0
     assert ", 0 s on phones" in capsys.readouterr().out
     assert plots.main(["plots.py", str(out / "curves.svg"), str(out)]) == 0
-    assert "time on phones" in (out / "curves.svg").read_text()
+    assert "time on phones" in (out / "curves.svg").read_text("utf-8")
     assert call("--resume", "--clock=lan", f"--output_dir={out}") == 2
     assert "cannot resume with --clock=lan: the run had phones" in capsys.readouterr().err
 
@@ -164,7 +164,7 @@ ROW = "1,8,8,10,3,2"
     ],
 )
 def test_a_wrong_table_is_refused_with_a_reason(tmp_path, text, message):
-    (tmp_path / "mine.csv").write_text(text)
+    (tmp_path / "mine.csv").write_text(text, "utf-8")
     with pytest.raises(InputError, match="mine") as error:
         load_profiles(f"{tmp_path}/mine.csv", 4)
     assert message in str(error.value)

@@ -86,7 +86,7 @@ def test_a_resumed_run_has_the_scores_of_an_undisturbed_one(tmp_path, finished, 
     """Killed after the evaluation of round 6, before its checkpoint, with a line that is cut short."""
     cut = shutil.copytree(finished, tmp_path / "cut")
     shutil.rmtree(cut / "checkpoints" / "6")
-    with (cut / "devices.csv").open("a") as file:
+    with (cut / "devices.csv").open("a", encoding="utf-8") as file:
         file.write("9,0,linear,0.12\r\n9,1,ml")
     resume = [*MIXED, "--checkpoint_every=3", f"--output_dir={cut}", "--resume"]
     assert call(*resume) == 0
@@ -174,7 +174,7 @@ def test_the_graph_of_a_run_is_drawn_from_its_tables(tmp_path, finished, capsys)
 def test_learning_curves_need_no_folder(tmp_path, finished):
     """The contents of metrics.csv and config.json give the same image as the folder."""
     metrics = pd.read_csv(finished / "metrics.csv", float_precision="round_trip")
-    config = json.loads((finished / "config.json").read_text())
+    config = json.loads((finished / "config.json").read_text("utf-8"))
     figure = run_figures.learning_curves(metrics, config)
     np.testing.assert_array_equal(figure.axes[0].lines[0].get_xydata(), metrics[["round", "accuracy_mean"]])
     run_figures.plot(tmp_path / "curves.png", [finished])
@@ -271,7 +271,7 @@ def test_a_report_draws_the_devices_that_a_sweep_has_kept(tmp_path, monkeypatch)
         table = pd.DataFrame({"round": 30, "device": range(cell.devices), "model": model, "accuracy": own})
         table.to_csv(kept / "devices.csv", index=False)
         ways = {} if cell.algorithm == "local" else {"peer": {"model": 4}}
-        (kept / "summary.json").write_text(json.dumps({"message_bytes": ways}))
+        (kept / "summary.json").write_text(json.dumps({"message_bytes": ways}), "utf-8")
     sweep, found, _ = summed_up(folder)
     made = {one.name: one for one in list_panels(sweep, found)}
     line = made["accuracy_of_devices-devices=8"].lines[2]

@@ -19,7 +19,9 @@ def train_on(y, *flags):
     """Train devices that hold consecutive examples, and return the table of their partition."""
     x = np.random.default_rng(0).normal(size=(100, 3))
     np.savez("a.npz", x_train=x, y_train=y, x_test=x + 1, y_test=y)
-    Path("a.json").write_text(json.dumps([part.tolist() for part in np.split(np.arange(80), np.cumsum(SIZES)[:-1])]))
+    Path("a.json").write_text(
+        json.dumps([part.tolist() for part in np.split(np.arange(80), np.cumsum(SIZES)[:-1])]), "utf-8"
+    )
     assert call(*FAST, "--dataset=a.npz", "--partition=indices:a.json", "--output_dir=run", *flags) == 0
     return pd.read_csv("run/partition.csv", keep_default_na=False)
 
@@ -38,7 +40,7 @@ def test_a_run_counts_the_classes_of_each_device(capsys):
     assert plots.main(["plots", "--partition", "a.pdf", "run"]) == 0
     assert Path("a.pdf").read_bytes().startswith(b"%PDF")
     capsys.readouterr()
-    Path("run/partition.csv").write_text("device\n")
+    Path("run/partition.csv").write_text("device\n", "utf-8")
     assert plots.main(["plots", "--partition", "a.pdf", "run"]) == 2
     assert "is damaged" in one_line(capsys)
 

@@ -16,4 +16,4 @@ def test_a_sweep_that_listed_an_idle_activation_continues(tmp_path, monkeypatch)
         patch.setattr(resolution, "_applies_activation", lambda model: True)
         before = ddjax.sweep(**keywords)
     assert ddjax.sweep(**keywords).equals(before)
-    assert len(json.loads((tmp_path / "sweep.json").read_text())["cells"]) == 2
+    assert len(json.loads((tmp_path / "sweep.json").read_text("utf-8"))["cells"]) == 2

@@ -27,19 +27,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs", "sket
 
 
 def rewrite(path, **changes):
-    config = json.loads(path.read_text()) | changes
-    path.write_text(json.dumps({name: value for name, value in config.items() if value is not None}))
+    config = json.loads(path.read_text("utf-8")) | changes
+    path.write_text(json.dumps({name: value for name, value in config.items() if value is not None}), "utf-8")
 
 
 def pretend_another_python(folder):
     """Give the stored files another version of Python, and other digests of everything but the data."""
     remove_checksums(folder)
     for path in (*folder.rglob("config.json"), *folder.glob("sweep.json")):
-        text = re.sub(r'"python": "[\d.]+"', '"python": "3.10.0"', path.read_text())
+        text = re.sub(r'"python": "[\d.]+"', '"python": "3.10.0"', path.read_text("utf-8"))
         digests = re.findall(r'(?:lambda:|learning_rate=|bytecode": ")([0-9a-f]{12})', text)
         for digest in digests:
             text = text.replace(digest, digest[::-1])
-        path.write_text(text)
+        path.write_text(text, "utf-8")
 
 
 def linear(bias):
@@ -63,7 +63,9 @@ def test_after_an_upgrade_of_python_a_sweep_keeps_its_runs_and_grows(tmp_path):
     (name,) = sweep()["cell"].unique()
     pretend_another_python(tmp_path)
     (tmp_path / "cells" / name).rename(tmp_path / "cells/dsgd-0000000000")
-    (tmp_path / "sweep.json").write_text((tmp_path / "sweep.json").read_text().replace(name, "dsgd-0000000000"))
+    (tmp_path / "sweep.json").write_text(
+        (tmp_path / "sweep.json").read_text("utf-8").replace(name, "dsgd-0000000000"), "utf-8"
+    )
     with pytest.raises(ddjax.InputError, match=r"differs in <lambda>.bias"):
         sweep(models=linear(False))
     with pytest.warns(UserWarning, match="stored with python 3.10.0"):
@@ -78,10 +80,10 @@ def test_after_an_upgrade_of_python_a_study_keeps_its_formulas(tmp_path):
     before = study().runs
     plan = tmp_path / "sweep.json"
     pretend_another_python(tmp_path)
-    text = plan.read_text()
+    text = plan.read_text("utf-8")
     (name,) = json.loads(text)["cells"]
     (tmp_path / "cells" / name).rename(tmp_path / "cells/fedavg-0000000000")
-    plan.write_text(text.replace(name, "fedavg-0000000000"))
+    plan.write_text(text.replace(name, "fedavg-0000000000"), "utf-8")
     assert study().runs.equals(before)
     assert [path.name for path in tmp_path.glob("cells/*")] == ["fedavg-0000000000"]
 
@@ -106,7 +108,7 @@ def test_after_an_upgrade_of_a_library_a_sweep_continues_with_the_same_arguments
     def install(version, source):
         folder = tmp_path / version / "site-packages"
         folder.mkdir(parents=True)
-        (folder / "steps.py").write_text(f"{source}\n__version__ = '{version}'")
+        (folder / "steps.py").write_text(f"{source}\n__version__ = '{version}'", "utf-8")
         spec = importlib.util.spec_from_file_location("steps", folder / "steps.py")
         monkeypatch.setitem(sys.modules, "steps", importlib.util.module_from_spec(spec))
         spec.loader.exec_module(sys.modules["steps"])
@@ -154,7 +156,7 @@ def test_an_optimizer_keeps_its_momentum_when_the_weight_decay_moves_into_the_lo
     assert resumed.summary["loss"] == pytest.approx(
         train(**settings, rounds=6, checkpoint_every=0).summary["loss"], rel=1e-5
     )
-    assert json.loads((tmp_path / "config.json").read_text())["revision"] == 1
+    assert json.loads((tmp_path / "config.json").read_text("utf-8"))["revision"] == 1
 
 
 def test_the_presets_of_an_algorithm_now_apply_unless_they_would_change_the_data(tmp_path):
@@ -164,7 +166,7 @@ def test_the_presets_of_an_algorithm_now_apply_unless_they_would_change_the_data
     entry = FEDERATED("mine", ddjax.fedavg, fixed={"learning_rate": 0.5, "partition": "iid"})
     with ALGORITHMS.lend(entry), pytest.warns(UserWarning, match="presets"):
         resumed = train(algorithm="mine", rounds=4, output_dir=tmp_path, resume=True)
-    flags = json.loads((tmp_path / "config.json").read_text())["flags"]
+    flags = json.loads((tmp_path / "config.json").read_text("utf-8"))["flags"]
     assert (resumed.summary["learning_rate"], flags["partition"]) == (0.5, "")
 
 
@@ -173,7 +175,7 @@ def test_a_run_keeps_the_examples_that_it_read_from_its_loaders(tmp_path):
     dataset = torch.utils.data.TensorDataset(torch.tensor(X), torch.tensor(Y))
     train(dataset=torch.utils.data.DataLoader(dataset, 8), rounds=2, output_dir=tmp_path)  # as 9ea86058 read `loader`
     rewrite(tmp_path / "config.json", revision=None)
-    config = json.loads((tmp_path / "config.json").read_text())
+    config = json.loads((tmp_path / "config.json").read_text("utf-8"))
     rewrite(tmp_path / "config.json", data=config["data"] | {"legacy_models": False, "legacy_inputs": False})
     loader = torch.utils.data.DataLoader(dataset, 8, sampler=range(89, -1, -1), drop_last=True)
     resumed = train(dataset=loader, rounds=4, output_dir=tmp_path, resume=True)

@@ -44,12 +44,12 @@ def test_only_stored_work_sorts_nodes_as_texts():
 
 
 def test_stored_snapshots_stay_shifted():
-    Path("a").write_text("1 2\n2 3\n3 4\n")
-    Path("b").write_text("1 3\n")
+    Path("a").write_text("1 2\n2 3\n3 4\n", "utf-8")
+    Path("b").write_text("1 3\n", "utf-8")
     spec = "alternating:edges:a+edges:b"
     assert list_links(build_requested_topology(spec, EarlierRequest(4)).matrices[1]) == [[1, 3]]
     assert "shifted links" in warn(spec)
-    Path("b").write_text("1 4\n")
+    Path("b").write_text("1 4\n", "utf-8")
     assert not warn(spec)
 
 

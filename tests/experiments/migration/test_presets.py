@@ -25,7 +25,7 @@ AUGMENTED = (
 
 
 def read_weight(folder):
-    return json.loads((folder / "config.json").read_text())["flags"]["distillation_weight"]
+    return json.loads((folder / "config.json").read_text("utf-8"))["flags"]["distillation_weight"]
 
 
 def test_the_default_weight_depends_on_augmentation_unless_it_is_given(tmp_path, capsys):
@@ -102,7 +102,7 @@ def test_a_sweep_grows_with_its_presets_after_an_upgrade(tmp_path, monkeypatch):
     monkeypatch.setattr(flag_files, "PUBLISHED", tmp_path)
     settings = base_settings("fedavg", rounds=None, flagfile="short", recommended=True, output_dir=tmp_path / "sweep")
     for version in (1, 2):
-        (tmp_path / "short.flags").write_text(f"--rounds={version}")
+        (tmp_path / "short.flags").write_text(f"--rounds={version}", "utf-8")
         monkeypatch.setitem(ALGORITHMS["fedavg"].recommended, "local_epochs", version)
         results = ddjax.sweep(**settings, seeds=version)
     assert results.query("round > 0")[["seed", "round", "local_epochs"]].to_numpy().tolist() == [[0, 1, 1], [1, 1, 1]]

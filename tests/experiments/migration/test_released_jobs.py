@@ -32,7 +32,7 @@ def compare_with_twin(table, name):
 
 
 def list_missing_figures(folder):
-    names = (unpacked(COMMIT) / "figures.txt").read_text().split()
+    names = (unpacked(COMMIT) / "figures.txt").read_text("utf-8").split()
     return [name for name in names if Path(name).parent == Path(folder) and not Path(name).exists()]
 
 

@@ -79,7 +79,7 @@ def test_a_half_finished_sweep_keeps_its_defaults(tmp_path, monkeypatch, commit,
     then = pd.read_csv(unpacked(commit) / f"undisturbed/sweeps/{name}.csv")
     assert now["cell"].tolist() == then["cell"].tolist()
     np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
-    assert json.loads((out / "sweep.json").read_text())["earlier_defaults"] == (commit == "ba6f7c06")
+    assert json.loads((out / "sweep.json").read_text("utf-8"))["earlier_defaults"] == (commit == "ba6f7c06")
 
 
 def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch):
@@ -160,9 +160,9 @@ def test_the_folder_of_a_sweep_without_a_name_is_found(tmp_path, monkeypatch, ca
 def test_a_cell_that_the_second_release_took_for_its_own_fedmd_is_told_apart(tmp_path, monkeypatch, capsys):
     """0d0a73a continued sweeps of 442a648, and wrote `fedmd` of today beside the cells of then."""
     out = copied("0d0a73a", "sweeps/systems", tmp_path)
-    plan = json.loads((out / "sweep.json").read_text())
+    plan = json.loads((out / "sweep.json").read_text("utf-8"))
     old = next((unpacked("442a648") / "sweeps/systems/cells").glob("fedmd-*"))
-    seed = json.loads((old / "config.json").read_text())["flags"]["seed"]
+    seed = json.loads((old / "config.json").read_text("utf-8"))["flags"]["seed"]
     new = next(name for name, cell in plan["cells"].items() if (cell["algorithm"], cell["seed"]) == ("fedmd", seed))
     shutil.rmtree(out / "cells" / new)
     shutil.copytree(old, out / "cells" / new)

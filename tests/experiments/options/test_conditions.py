@@ -64,7 +64,7 @@ def test_a_stored_run_keeps_only_its_own_algorithm_in_the_sweep():
 
 def test_a_sweep_that_selects_finds_its_stored_trials(tmp_path):
     (trials := tmp_path / "tuned-trials").mkdir()
-    (trials / "sweep.json").write_text(json.dumps({"cells": {"scaffold-0": {"algorithm": "scaffold"}}}))
+    (trials / "sweep.json").write_text(json.dumps({"cells": {"scaffold-0": {"algorithm": "scaffold"}}}), "utf-8")
     settings = plan.SweepSettings(sweep_dir=str(tmp_path / "tuned"), select="accuracy_mean@validation")
     assert [run["algorithm"] for run in course.read_stored_runs(settings, [])] == ["scaffold"]
 
@@ -74,7 +74,7 @@ def test_a_sweep_that_selects_finds_its_stored_trials(tmp_path):
     [("scaffold", "client_epsilon=8"), ("gossip", "byzantine=flip:0.3"), ("local", "byzantine=label_flip:0.3")],
 )
 def test_a_flag_file_s_privacy_or_attack_is_not_dropped(tmp_path, algorithm, line):
-    (path := tmp_path / "paper.flags").write_text(f"--algorithm=fedavg\n--{line}\n")
+    (path := tmp_path / "paper.flags").write_text(f"--algorithm=fedavg\n--{line}\n", "utf-8")
     with pytest.raises(InputError, match=f"is not used by {algorithm}"):
         ddjax.train(**SMALL, flagfile=path, algorithm=algorithm)
     with pytest.raises(InputError, match=f"is not used by {algorithm}"):
@@ -238,7 +238,9 @@ def test_reports_and_continued_sweeps_warn_of_shared_noise(tmp_path):
         assert not ddjax.report(ddjax.sweep(**settings)).note
     remove_checksums(tmp_path)
     for path in tmp_path.glob("cells/*/config.json"):
-        path.write_text(json.dumps({key: v for key, v in json.loads(path.read_text()).items() if key != "revision"}))
+        path.write_text(
+            json.dumps({key: v for key, v in json.loads(path.read_text("utf-8")).items() if key != "revision"}), "utf-8"
+        )
     with pytest.warns(UserWarning, match="shared their noise across values of delta"):
         results = ddjax.sweep(**settings)
     for source in (tmp_path, results[results["delta"] < 0.01]):

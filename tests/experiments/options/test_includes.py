@@ -25,7 +25,7 @@ def write(folder, **modules):
     for name, content in modules.items():
         path = folder.joinpath(*name.split("__")).with_suffix(".py")
         path.parent.mkdir(exist_ok=True)
-        path.write_text(content)
+        path.write_text(content, "utf-8")
     return str(folder / f"{next(iter(modules))}.py")
 
 

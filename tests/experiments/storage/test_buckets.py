@@ -157,7 +157,7 @@ def test_a_study_continues_from_the_bucket(bucket, capsys):
 @pytest.mark.second_tier("integration")
 def test_a_dataset_at_a_url_is_the_local_file_and_may_not_change(bucket, tmp_path):
     text = "a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100))
-    (tmp_path / "table.csv").write_text(text)
+    (tmp_path / "table.csv").write_text(text, "utf-8")
     bucket.pipe("b/table.csv", text.encode())
     settings = SMALL | {"target_column": "b", "dataset": "memory://b/table.csv"}
     results = ddjax.sweep(**settings, output_dir=tmp_path / "sweep")

@@ -63,7 +63,7 @@ def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch,
     copied(commit, f"train/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     assert call("--resume", f"--output_dir=train/{name}", "--rounds=40") == 0
-    with (unpacked(commit) / "undisturbed" / f"{twin}.csv").open() as file:
+    with (unpacked(commit) / "undisturbed" / f"{twin}.csv").open(encoding="utf-8") as file:
         whole = list(csv.DictReader(file))
     resumed = rows(tmp_path / "train" / name)
     assert [row["round"] for row in resumed] == ["0", "10", "20", "30", "40"]
@@ -94,8 +94,8 @@ def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch,
 def test_a_stored_run_continues_without_its_fault_and_says_so(tmp_path, monkeypatch, capsys, commit, name, fault):
     run = copied(commit, f"train/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
-    config = json.loads((shutil.copytree(run, tmp_path / "latest") / "config.json").read_text())
-    (tmp_path / "latest/config.json").write_text(json.dumps(config | {"revision": REVISION}))
+    config = json.loads((shutil.copytree(run, tmp_path / "latest") / "config.json").read_text("utf-8"))
+    (tmp_path / "latest/config.json").write_text(json.dumps(config | {"revision": REVISION}), "utf-8")
     assert [call("--resume", f"--output_dir={path}", "--rounds=40") for path in (run, "latest")] == [0, 0]
     (warning,) = [line for line in capsys.readouterr().err.splitlines() if "weak setting" not in line]
     assert fault in warning
@@ -180,10 +180,10 @@ def test_a_run_that_compressed_statistics_says_that_its_messages_have_changed(tm
 def test_a_folder_cannot_make_resume_execute_code(tmp_path, monkeypatch, capsys, named):
     monkeypatch.chdir(tmp_path)
     assert call(*FAST, "--checkpoint_every=3", "--output_dir=run") == 0
-    Path(named).write_text("open('executed', 'w')")
-    config = json.loads(Path("run/config.json").read_text())
+    Path(named).write_text("open('executed', 'w')", "utf-8")
+    config = json.loads(Path("run/config.json").read_text("utf-8"))
     config["flags"]["include"] = [named]
-    Path("run/config.json").write_text(json.dumps(config))
+    Path("run/config.json").write_text(json.dumps(config), "utf-8")
     before = files(Path("run"))
     capsys.readouterr()
     assert call("--resume", "--output_dir=run", "--rounds=9") == 2
@@ -228,13 +228,13 @@ def test_a_checkpoint_says_what_it_lacks(tmp_path, monkeypatch, capsys):
     """A state without the arrays of the algorithm, and a state whose measures belong to other data."""
     run = copied(FIRST, "train/dsgd", tmp_path)
     monkeypatch.chdir(tmp_path)
-    config = (run / "config.json").read_text()
-    (run / "config.json").write_text(config.replace('"dsgd"', '"gradient_tracking"'))
+    config = (run / "config.json").read_text("utf-8")
+    (run / "config.json").write_text(config.replace('"dsgd"', '"gradient_tracking"'), "utf-8")
     assert call("--resume", f"--output_dir={run}", "--rounds=40") == 2
     assert "lacks the array .state.correction" in capsys.readouterr().err
-    (run / "config.json").write_text(config)
-    header, *lines = Path("iris.csv").read_text().splitlines()
-    Path("iris.csv").write_text("\n".join([header, *reversed(lines)]))
+    (run / "config.json").write_text(config, "utf-8")
+    header, *lines = Path("iris.csv").read_text("utf-8").splitlines()
+    Path("iris.csv").write_text("\n".join([header, *reversed(lines)]), "utf-8")
     assert call("--resume", f"--output_dir={run}", "--rounds=40") == 2
     assert "does not fit the data" in capsys.readouterr().err
 
@@ -243,7 +243,7 @@ def test_stored_runs_are_drawn_together(tmp_path):
     """What the first format calls fedmd is server_distillation today."""
     runs = [run for commit in (FIRST, SECOND) for run in sorted((unpacked(commit) / "train").iterdir())]
     run_figures.plot(tmp_path / "all.svg", [run for run in runs if run.name != "regression"])
-    drawn = (tmp_path / "all.svg").read_text()
+    drawn = (tmp_path / "all.svg").read_text("utf-8")
     assert drawn.count("<!-- Server distillation") == 2
     assert drawn.count("<!-- FedMD") == 1
 
@@ -256,9 +256,9 @@ def test_the_same_files_may_lie_elsewhere(tmp_path, monkeypatch, capsys):
     then, now = Path("then"), Path("now")
     then.mkdir()
     shutil.copy(unpacked(SECOND) / "iris.csv", then)
-    (then / "ring.edges").write_text("0 1\n1 2\n2 3\n3 0\n")
+    (then / "ring.edges").write_text("0 1\n1 2\n2 3\n3 0\n", "utf-8")
     profile = "gflops,upload_mbps,download_mbps,latency_ms,compute_watts,radio_watts\n1,2,3,4,5,6\n"
-    (then / "devices.csv").write_text(profile)
+    (then / "devices.csv").write_text(profile, "utf-8")
     files = [f"--dataset={then}/iris.csv", f"--topology=edges:{then}/ring.edges", f"--clock=lan+{then}/devices.csv"]
     assert (
         call(*FAST, *files, "--target_column=species", "--checkpoint_every=3", "--tensorboard", "--output_dir=run") == 0
@@ -273,11 +273,11 @@ def test_the_same_files_may_lie_elsewhere(tmp_path, monkeypatch, capsys):
     events.Reload()
     assert [event.step for event in events.Tensors("accuracy_mean")] == [0, 3, 6, 9]
     for file, message in (("ring.edges", "the graph of --topology"), ("iris.csv", "the content of --dataset")):
-        text = (now / file).read_text()
-        (now / file).write_text(text[: text.rindex("\n", 0, -1) + 1])
+        text = (now / file).read_text("utf-8")
+        (now / file).write_text(text[: text.rindex("\n", 0, -1) + 1], "utf-8")
         assert call(*again, "--rounds=12") == 2
         assert message in capsys.readouterr().err
-    (now / "devices.csv").write_text(profile.replace("6", "7"))
+    (now / "devices.csv").write_text(profile.replace("6", "7"), "utf-8")
     assert call(*again, "--rounds=12") == 2
     assert "devices.csv has changed since the run began" in capsys.readouterr().err
 
@@ -286,7 +286,7 @@ def test_a_corrected_reading_is_named(tmp_path):
     """As if another version had begun the run, which read two columns differently."""
     table = tmp_path / "a.csv"
     lines = [f"{day},{1000 + day % 7}.5,{day % 2}" for day in range(1, 61)]
-    table.write_text("\n".join(["day,pay,label", *lines]))
+    table.write_text("\n".join(["day,pay,label", *lines]), "utf-8")
     built = build(settings(*FAST, f"--dataset={table}", "--target_column=label"))
     config = json.loads(json.dumps(records.build_config(built)))
     assert check_data(built.settings, built.facts, config) == ""
@@ -317,7 +317,7 @@ def test_a_command_with_resume_can_be_repeated_at_any_time(tmp_path, capsys):
     assert rows(out) == whole
     models = (out / "models/linear.safetensors").read_bytes()
     (out / "summary.json").unlink()  # as if the run had been killed while it wrote its first row
-    (out / "metrics.csv").write_text("round,accu")
+    (out / "metrics.csv").write_text("round,accu", "utf-8")
     assert call(*command) == 0
     assert "at round 0, because the run had no checkpoint" in capsys.readouterr().out
     assert rows(out) == whole

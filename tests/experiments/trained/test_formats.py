@@ -40,7 +40,7 @@ def write(name, folder, split, rows):
     elif name == "parquet of images":
         pd.DataFrame({"image": [{"bytes": png(image)} for image in x], "y": y}).to_parquet(file)
     elif name == "json of LEAF":
-        file.write_text(json.dumps({"users": ["a"], "user_data": {"a": {"x": x.tolist(), "y": y.tolist()}}}))
+        file.write_text(json.dumps({"users": ["a"], "user_data": {"a": {"x": x.tolist(), "y": y.tolist()}}}), "utf-8")
     elif name == "npz":
         np.savez(file, x=x, y=y)
     elif name == "libsvm":
@@ -49,7 +49,7 @@ def write(name, folder, split, rows):
             f"{label} " + " ".join(f"{n}:{v}" for n, v in enumerate(row, 1))
             for row, label in zip(FLAT[rows], y, strict=True)
         )
-        file.write_text("\n".join(lines))
+        file.write_text("\n".join(lines), "utf-8")
     elif name == "idx":
         for role, array in (("images", x), ("labels", y.astype(np.uint8))):
             head = bytes([0, 0, 8, array.ndim]) + np.array(array.shape, ">u4").tobytes()
@@ -112,8 +112,8 @@ def test_each_row_gets_a_prediction_with_its_identifier_and_no_formula(tmp_path,
     settings = SMALL | {"partition": "natural:site", "algorithm": "local", "metrics": "confusion"}
     run = ddjax.train(dataset=frame, target_column="y", output_dir=tmp_path / "run", **settings)
     (new := tmp_path / "new").mkdir()
-    (new / "dev_7.csv").write_text("id,p1,p0\n007,1,2\n,,\n")
-    (new / "phone_8.csv").write_text("id,p0,p1\n=1+1,2,1\n")
+    (new / "dev_7.csv").write_text("id,p1,p0\n007,1,2\n,,\n", "utf-8")
+    (new / "phone_8.csv").write_text("id,p0,p1\n=1+1,2,1\n", "utf-8")
     assert predict.main(["predict", str(tmp_path / "run"), str(new), "--device=@north"]) == 0
     table = pd.read_csv(io.StringIO(capsys.readouterr().out), dtype=str, keep_default_na=False)
     assert table[["file", "id"]].to_numpy().tolist() == [
@@ -133,7 +133,7 @@ def test_each_row_gets_a_prediction_with_its_identifier_and_no_formula(tmp_path,
 def test_a_reference_table_is_encoded_as_the_training_table(tmp_path):
     frame = FRAME[["p0", "y"]].assign(ward=["east", "north", "west"] * 32)
     frame.to_csv(tmp_path / "a.csv", index=False)
-    (tmp_path / "public.csv").write_text("ward,p0\n" + "west,\n" * 8)
+    (tmp_path / "public.csv").write_text("ward,p0\n" + "west,\n" * 8, "utf-8")
     settings = ddjax.experiments.Settings(
         dataset=f"{tmp_path}/a.csv", reference_dataset=f"{tmp_path}/public.csv", target_column="y", devices=2,
         models="linear", standardize="none", reference_batch_size=8,

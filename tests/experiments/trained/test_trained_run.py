@@ -80,7 +80,7 @@ def test_patients_of_several_hospitals(tmp_path, capsys):
     assert predict.main(["predict.py", str(out), str(tmp_path / "new.csv"), "--device=hospital_3"]) == 0
     written, said = capsys.readouterr()
     assert said == ""
-    (tmp_path / "predictions.csv").write_text(written)
+    (tmp_path / "predictions.csv").write_text(written, "utf-8")
     np.testing.assert_allclose(pd.read_csv(tmp_path / "predictions.csv")["probability_yes"], decisions[:, 1], rtol=1e-6)
     for arguments, message in (
         ([out, data, "--device=hospital_4"], "unknown device 'hospital_4'; did you mean"),
@@ -135,15 +135,15 @@ def test_models_predict_as_in_the_run(tmp_path, monkeypatch, kind):
     np.savez("data.npz", x_train=x[TESTS:], y_train=y[TESTS:], x_test=x[:TESTS], y_test=y[:TESTS], **extra)
     flags, include = ["--devices=4", "--rounds=0", "--models=linear", "--dataset=data.npz", "--output_dir=run"], []
     if kind == "images":
-        (tmp_path / "net.py").write_text(NETWORK)
-        (tmp_path / "kept_parts.py").write_text(PARTS)
+        (tmp_path / "net.py").write_text(NETWORK, "utf-8")
+        (tmp_path / "kept_parts.py").write_text(PARTS, "utf-8")
         flags[2:3] = ["--include=net.py", "--models=kept_net", "--algorithm=fedavg"]
     if kind == "texts":
         flags[:1] = ["--devices=24", "--partition=iid", "--model_megabytes=1"]
     assert call(*flags) == 0
     folder = (tmp_path / "run").rename(tmp_path / "moved")
     if kind == "images":
-        (tmp_path / "net.py").write_text(NETWORK.replace("head(x)", "head(-x)"))
+        (tmp_path / "net.py").write_text(NETWORK.replace("head(x)", "head(-x)"), "utf-8")
         with pytest.raises(InputError, match=r"only if you name it: --include=.*moved/models/net\.py"):
             ddjax.load_run(folder).predict("data.npz")
         with pytest.raises(InputError, match=r"net\.py has changed since the run"):
@@ -158,7 +158,7 @@ def test_models_predict_as_in_the_run(tmp_path, monkeypatch, kind):
         predictions = run.predict("data.npz", device)
         if kind == "numbers to predict":
             scale = Scaling.restored(
-                json.loads((folder / "config.json").read_text())["data"]["standardized"]["targets"]
+                json.loads((folder / "config.json").read_text("utf-8"))["data"]["standardized"]["targets"]
             )
             error = (((predictions["prediction"] - y[:TESTS]) / scale.scale) ** 2).mean()
             assert error == pytest.approx(scores["mse"][device], rel=1e-4)
@@ -187,7 +187,7 @@ class Small(nn.Sequential):
     def __init__(self, in_channels, num_classes):
         super().__init__(nn.Conv2d(in_channels, 4, 3, padding=1), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(80, 2))
 """
-    (tmp_path / "small.py").write_text(code)
+    (tmp_path / "small.py").write_text(code, "utf-8")
     np.savez(
         "data.npz", x_train=KINDS["images"], y_train=np.arange(ROWS) % 2, x_test=KINDS["images"][:9], y_test=[0] * 9
     )
@@ -206,7 +206,7 @@ def test_a_network_for_signals_gets_signals(tmp_path, monkeypatch):
     pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
     code = "from torch import nn\ndef signals(): return nn.Sequential(nn.Conv1d(3, 2, 8), nn.Flatten())\n"
-    (tmp_path / "signals.py").write_text(code)
+    (tmp_path / "signals.py").write_text(code, "utf-8")
     x = np.random.default_rng(0).normal(size=(40, 3, 8)).astype(np.float32)
     np.savez("data.npz", x_train=x, y_train=np.arange(40) % 2, x_test=x[:4], y_test=[0, 1] * 2)
     flags = ["--devices=2", "--rounds=1", "--dataset=data.npz", "--algorithm=local", "--output_dir=run"]
@@ -237,7 +237,7 @@ def adapted():
     body.load_state_dict({"weight": torch.linspace(-1, 1, 8).reshape(4, 2), "bias": torch.ones(4)})
     return nn.Sequential(body, nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 2))
 """
-    (tmp_path / "adapted.py").write_text(code)
+    (tmp_path / "adapted.py").write_text(code, "utf-8")
     x = np.random.default_rng(0).normal(size=(80, 4)).astype(np.float32)
     np.savez("data.npz", x_train=x, y_train=x.sum(1) > 0, x_test=x[:9], y_test=x[:9].sum(1) > 0)
     flags = ["--devices=2", "--rounds=3", "--dataset=data.npz", "--algorithm=local", "--feature_views=2"]
@@ -264,7 +264,7 @@ class Half(torch.nn.Sequential):
         self[0].load_state_dict(torch.load("first.pt"))
         self[0].requires_grad_(False)
 """
-    (tmp_path / "half.py").write_text(code)
+    (tmp_path / "half.py").write_text(code, "utf-8")
     x = RNG.normal(size=(40, 4)).astype(np.float32)
     np.savez("data.npz", x_train=x, y_train=np.arange(40) % 2, x_test=x[:9], y_test=[0, 1, 0] * 3)
     first = torch.nn.Linear(4, 4).state_dict()

@@ -1,0 +1,31 @@
+"""Thread pools that successive sweeps reuse, because glibc keeps up to 64 MiB for each thread that has exited."""
+
+import collections
+import os
+from collections.abc import Callable
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from typing import Any
+from weakref import WeakSet
+
+_idle: dict[tuple[int, int, str], list[ThreadPoolExecutor]] = collections.defaultdict(list)
+
+
+class ReusedPool(Executor):
+    """Pool whose threads serve the next pool of the same size and name after `shutdown`."""
+
+    def __init__(self, threads: int, name: str = ""):
+        self._idle = _idle[os.getpid(), threads, name]  # a forked process lacks the threads
+        self._executor = self._idle.pop() if self._idle else ThreadPoolExecutor(threads, name)
+        self._futures: WeakSet[Future] = WeakSet()
+
+    def submit(self, function: Callable, /, *arguments: Any, **keywords: Any) -> Future:
+        """Schedule a call."""
+        future = self._executor.submit(function, *arguments, **keywords)
+        self._futures.add(future)
+        return future
+
+    def shutdown(self, waits: bool = True, **options: bool) -> None:  # type: ignore[override]
+        """Give the threads back; with `waits`, only after all calls have ended."""
+        wait([*self._futures] if waits else [])
+        if self._executor not in self._idle:
+            self._idle.append(self._executor)
