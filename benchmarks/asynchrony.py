@@ -46,7 +46,7 @@ def write_slow_classes() -> dict[str, Any]:
     rng = np.random.default_rng(0)
     speeds = np.sort(np.exp(rng.normal(size=100)))[::-1]
     owner = np.where(y >= 8, rng.integers(80, 100, len(y)), rng.integers(0, 80, len(y)))
-    Path("slow_classes.txt").write_text("".join(f"{device}\n" for device in owner))
+    Path("slow_classes.txt").write_text("".join(f"{device}\n" for device in owner), "utf-8")
     np.savez("slow_classes.npz", x=x_test[y_test >= 8], y=y_test[y_test >= 8])
     write_phones("phones.csv", speeds)
     files = {"partition": "indices:slow_classes.txt", "clock": "phones.csv", "extra_test": "slow_classes.npz"}

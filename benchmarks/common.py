@@ -6,7 +6,7 @@ import shlex
 import subprocess
 import sys
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,18 +23,23 @@ from ddjax.sweeps.statistics import confidence_interval, total_traffic_bytes
 DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")
 
 
-def run_once(**settings: Any) -> pd.DataFrame:
-    """Return the results of `ddjax.sweep`, with their traffic in `MB`; a sweep that has run before is only read."""
+def store_once(compute: Callable[[], pd.DataFrame], settings: dict[str, Any]) -> pd.DataFrame:
+    """Return a table of results, which is only read if it has been computed for these settings before."""
     text = repr(sorted((name, getattr(value, "__name__", value)) for name, value in settings.items()))
     path = RUNS / "stored" / f"{hashlib.sha256(text.encode()).hexdigest()[:16]}.parquet"
     if not path.exists():
         with warnings.catch_warnings(action="ignore"):  # trials may diverge, and may have weak settings
-            results = ddjax.sweep(**settings, verbose=False)
+            results = compute()
         path.parent.mkdir(parents=True, exist_ok=True)
         results.to_parquet(path)
         scores = results.accuracy_mean if "accuracy_mean" in results else results.mse_mean
         print(settings, f"{scores.iloc[-1]:.3f}", flush=True)
-    results = pd.read_parquet(path)
+    return pd.read_parquet(path)
+
+
+def run_once(**settings: Any) -> pd.DataFrame:
+    """Return the results of `ddjax.sweep`, with their traffic in `MB`; a sweep that has run before is only read."""
+    results = store_once(lambda: ddjax.sweep(**settings, verbose=False), settings)
     return pd.concat([results, total_traffic_bytes(results).rename("MB") / 1e6], axis=1)
 
 
@@ -101,6 +106,12 @@ def format_interval(values: Any, decimals: int) -> str:
 def format_megabytes(megabytes: float) -> str:
     """Format a number to two significant digits."""
     return f"{float(f'{megabytes:.2g}'):,g}"
+
+
+def read_table(name: str) -> list[list[str]]:
+    """Return the rows below the head of the table that follows the comment `<!-- name -->` in results.md."""
+    table = (DOCS / "results.md").read_text("utf-8").split(f"<!-- {name} -->\n\n")[1].split("\n\n")[0]
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()[2:]]
 
 
 def write_table(name: str, head: Sequence[str], rows: Iterable[Sequence[str]], file: str = "results.md") -> None:

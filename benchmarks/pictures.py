@@ -20,7 +20,7 @@ from common import DOCS, RUNS, make_panels, merge_legends, run_ddjax, run_study,
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from rivals import draw_rivals
-from traffic import EQUAL, MIXED, draw_architectures, draw_traffic
+from traffic import TABLES, draw_architectures, draw_traffic
 
 import ddjax
 
@@ -138,8 +138,8 @@ def rivals() -> None:
 
 def traffic() -> None:
     """Draw the comparison at equal traffic."""
-    save(draw_traffic(EQUAL), "traffic")
-    save(draw_traffic(MIXED), "architectures")
+    save(draw_traffic(TABLES["equal traffic"]), "traffic")
+    save(draw_traffic(TABLES["mixed traffic"]), "architectures")
 
 
 def list_stale_pictures(since: float) -> list[str]:

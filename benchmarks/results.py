@@ -19,17 +19,15 @@ from common import (
 from consensus import consensus_rules, few_bits, tracking_on_cnns
 from defaults import without_tuning
 from distillation import without_reference
+from encoders import different_encoders
 from rivals import rivals
-from scaling import scaling_mixed
 from students import (
-    participation_mixed,
     students_on_cnns,
     students_on_resnets,
-    students_on_speech,
     students_varied,
 )
 from studies import convergence_studies
-from traffic import equal_traffic
+from traffic import equal_traffic, proxy_traffic
 
 from ddjax.experiments.options.titles import algorithm_title
 
@@ -83,9 +81,9 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, logits_against_dsgd, equal_traffic, few_bits),
-        *(scaling_mixed, students_on_cnns, students_on_resnets, students_on_speech, students_varied),
-        *(participation_mixed, without_reference, without_tuning),
+        *(rivals, logits_against_dsgd, equal_traffic, proxy_traffic, few_bits),
+        *(students_on_cnns, students_on_resnets, students_varied),
+        *(without_reference, without_tuning, different_encoders),
         *(asynchronous_server, convergence_studies, consensus_rules, tracking_on_cnns),
         *(byzantine_devices, differential_privacy),
     )

@@ -6,13 +6,9 @@ import jax
 import optax
 import pandas as pd
 from common import (
-    final_by_seed,
-    format_against,
     format_cells,
-    format_megabytes,
     name_rows,
     run_once,
-    run_sweep,
     write_table,
 )
 from distillation import AUGMENTED, CNNS, IID, SKEWED, train_cnns, write_small_cifar10
@@ -28,29 +24,6 @@ def write_comparison(name: str, problems: dict[str, pd.DataFrame]) -> None:
     rows = next(iter(problems.values())).row.unique()
     columns = [format_cells(results, rows, STUDENT, "row") for results in problems.values()]
     write_table(name, ["algorithm", *problems], zip(rows, *columns, strict=True))
-
-
-def participation_mixed() -> None:
-    """Compare the algorithms for three architectures with a tenth of the devices, and with all devices."""
-    everyone = name_rows(run_sweep("scaling_mixed")).query("row == @STUDENT").assign(row=f"{STUDENT}, all devices")
-    sampled = name_rows(run_sweep("participation_mixed"))
-    rows = []
-    for devices in sampled.devices.unique():
-        runs = pd.concat([everyone, sampled]).query("devices == @devices")
-        runs["up"] = (runs.bytes_sent_total - runs.bytes_sent_server) / 1e6
-        runs["down"] = runs.bytes_received_per_device * devices / 1e6
-        accuracy = final_by_seed(runs, by="row")
-        for row in runs.row.unique():
-            traffic = (format_megabytes(final_by_seed(runs, way, "row")[row].mean()) for way in ("up", "down"))
-            rows.append([f"{devices:,}", row, format_against(accuracy, row, STUDENT), *traffic])
-    write_table("participation", ["devices", "algorithm", "accuracy", "MB sent", "MB received"], rows)
-
-
-def students_on_speech() -> None:
-    """Repeat the comparison of three architectures on a dataset that had no part in the choice of the defaults."""
-    flags = "--dataset=free_spoken_digits.npz --devices=32 --validation_examples=300 --eval_examples=0"
-    results = run_sweep("scaling_mixed", *flags.split(), name="scaling_speech")
-    write_comparison("speech", {"spoken digits": name_rows(results)})
 
 
 def students_on_cnns() -> None:

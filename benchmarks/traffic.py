@@ -1,11 +1,14 @@
 """The comparison at equal traffic: each algorithm is tuned for five budgets, on four problems.
 
 Within a budget, an algorithm has four trials: two ways to spend the bytes, and two variations of the better one.
+The figures are drawn from the tables in the manual, so the proxy's rows can be renewed without the others.
 """
 
 import dataclasses
 import functools
 import math
+import re
+import runpy
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -13,7 +16,19 @@ import jax
 import numpy as np
 import optax
 import pandas as pd
-from common import final_by_seed, format_against, format_megabytes, make_panels, merge_legends, run_once, write_table
+from common import (
+    DOCS,
+    final_by_seed,
+    format_against,
+    format_interval,
+    format_megabytes,
+    make_panels,
+    merge_legends,
+    read_table,
+    run_once,
+    store_once,
+    write_table,
+)
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
@@ -21,7 +36,6 @@ import ddjax
 from ddjax.mixing import COMPRESSORS
 from ddjax.mixing.base import compressed_bytes
 from ddjax.models import parse_models
-from ddjax.sweeps.statistics import confidence_interval
 
 STEPS = 400
 SEEDS = 5
@@ -144,8 +158,10 @@ RIVALS = {
         {"algorithm": "fedavg_per_architecture", "learning_rate": 0.15}, SERVER, PARAMETERS, RATES
     ),
 }
-NAMES = [*DISTILLATION, *RIVALS]
-COLORS = "#0072B2", "#009E73", "#CC79A7", "#E69F00", "#000000", "#777777", "#D55E00"
+PROXY = "Copy of a shared proxy"
+CONTESTANTS = DISTILLATION | RIVALS | {PROXY: Contestant({"learning_rate": 0.15}, TREE, LINEAR, RATES)}
+NAMES = [*CONTESTANTS]
+COLORS = "#0072B2", "#009E73", "#CC79A7", "#E69F00", "#000000", "#777777", "#D55E00", "#56B4E9"
 DIFFERENT = ["linear", *(f"mlp_{width}" for width in range(32, 161, 16))]
 DIFFERENT += [f"mlp_{width}_64" for width in range(48, 129, 16)]
 PROBLEMS = {
@@ -154,7 +170,9 @@ PROBLEMS = {
     "four architectures": ("linear:4+mlp_32:4+mlp_64_64:4+mlp_128:4", [*NAMES[:2], *NAMES[5:]]),
     "16 architectures": ("+".join(f"{model}:1" for model in DIFFERENT), [*NAMES[:2], NAMES[5]]),
 }
-EQUAL, MIXED = [*PROBLEMS][:2], [*PROBLEMS][2:]
+TABLES = {"equal traffic": [*PROBLEMS][:2], "mixed traffic": [*PROBLEMS][2:]}
+HEAD = ["budget", *(f"{format_megabytes(mb)} MB" for mb in BUDGETS[:-1]), "no limit"]
+train_by_proxy = runpy.run_path(str(DOCS / "recipes/proxy.py"))["train_by_proxy"]
 
 
 @functools.cache
@@ -185,18 +203,32 @@ def run_final(models: str, settings: Choices, **choices: Any) -> pd.DataFrame:
     return results[(results["round"] == rounds) & (results.status == "done")]
 
 
+def run_proxy(models: str, settings: Choices, seeds: int = 1, **choices: Any) -> pd.DataFrame:
+    """Return the accuracy of the devices' copies of a proxy, and the traffic, for each seed."""
+    architectures = [model for model, count in parse_models(models, 16) for _ in range(count)]
+    settings = SETTINGS | settings | choices | {"rounds": STEPS // settings["local_steps"]}
+
+    def train() -> pd.DataFrame:
+        results = [train_by_proxy(architectures, seed, **settings, verbose=False) for seed in range(seeds)]
+        rows = [(accuracy, run.summary["bytes_sent_total"] / 1e6) for accuracy, run in results]
+        return pd.DataFrame(rows, columns=["accuracy_mean", "MB"])
+
+    return store_once(train, settings | {"copies": models, "seeds": seeds})
+
+
 def select_trials(models: str, name: str) -> Iterator[tuple[float, float, Choices]]:
     """Yield each budget, with the validation accuracy and the settings of the best trial that fits it."""
-    contestant = (DISTILLATION | RIVALS)[name]
+    contestant = CONTESTANTS[name]
+    run, sent = (run_proxy, "linear") if name == PROXY else (run_final, models)
     levels = LINEAR if models == "linear" and name in RIVALS else contestant.levels
 
     def validate(settings: Choices) -> float:
-        accuracy = run_final(models, settings, evaluate_on="validation").accuracy_mean
+        accuracy = run(models, settings, evaluate_on="validation").accuracy_mean
         return accuracy.item() if len(accuracy) else 0.0  # a trial may diverge
 
     selected: list[Choices] = []
     for budget, ways in zip(BUDGETS, levels, strict=True):
-        best = max((contestant.fixed | fit_level(models, contestant, way, budget) for way in ways), key=validate)
+        best = max((contestant.fixed | fit_level(sent, contestant, way, budget) for way in ways), key=validate)
         for variation in contestant.variations:
             best = max(best, best | variation, key=validate)
         selected.append(best)
@@ -204,7 +236,6 @@ def select_trials(models: str, name: str) -> Iterator[tuple[float, float, Choice
         yield budget, validate(best), best
 
 
-@functools.cache
 def run_selected() -> pd.DataFrame:
     """Test the best trial of each problem, algorithm and budget with several seeds."""
     tables = []
@@ -217,10 +248,10 @@ def run_selected() -> pd.DataFrame:
     return pd.concat(tables, ignore_index=True)
 
 
-def list_rows(problem: str) -> list[list[str]]:
+def list_rows(results: pd.DataFrame, problem: str) -> list[list[str]]:
     """Return the accuracy within each budget, with the differences from the rival that is best on validation data."""
     cells = {name: [name] for name in PROBLEMS[problem][1]}
-    for _, runs in run_selected().query("problem == @problem").groupby("budget"):
+    for _, runs in results.query("problem == @problem").groupby("budget"):
         accuracy = final_by_seed(runs, by="row")
         scores = runs.groupby("row").validation.first()
         baseline = scores[scores.index.isin(RIVALS)].idxmax()
@@ -231,13 +262,45 @@ def list_rows(problem: str) -> list[list[str]]:
 
 def equal_traffic() -> None:
     """Tabulate equal and different architectures, and the share of the reference set in the traffic."""
-    head = ["budget", *(f"{format_megabytes(mb)} MB" for mb in BUDGETS[:-1]), "no limit"]
-    for table, problems in {"equal traffic": EQUAL, "mixed traffic": MIXED}.items():
-        write_table(table, head, [row for problem in problems for row in list_rows(problem)])
     results = run_selected()
+    for table, problems in TABLES.items():
+        write_table(table, HEAD, [row for problem in problems for row in list_rows(results, problem)])
+    proxy_traffic()
     percent = 100 * results.bytes_reference / (1e6 * results.MB)
     ranges = percent.groupby([results.row, results.budget]).agg(format_range)
-    write_table("reference share", head, [[name, *ranges[name]] for name in NAMES[:2]])
+    write_table("reference share", HEAD, [[name, *ranges[name]] for name in NAMES[:2]])
+
+
+def read_problems() -> dict[str, dict[str, list[str]]]:
+    """Return problem → algorithm → cells, from the tables of the manual."""
+    problems: dict[str, dict[str, list[str]]] = {}
+    for name, *cells in (row for table in TABLES for row in read_table(table)):
+        if name.startswith("**"):
+            rows = problems.setdefault(name.strip("*"), {})
+        else:
+            rows[name] = cells
+    return problems
+
+
+def list_proxy_cells(models: str) -> Iterator[str]:
+    """Yield the proxy's test accuracy within each budget, with its interval."""
+    for budget, _, settings in select_trials(models, PROXY):
+        results = run_proxy(models, settings, seeds=SEEDS)
+        assert (budget >= results.MB).all(), f"{settings} exceeds {budget} MB"
+        yield format_interval(results.accuracy_mean, 3)
+
+
+def proxy_traffic() -> None:
+    """Renew the proxy's rows in the problems with MLPs, and keep all other rows."""
+    cells = read_problems()
+    for problem, (models, _) in [*PROBLEMS.items()][1:]:
+        cells[problem][PROXY] = [*list_proxy_cells(models)]
+    for table, problems in TABLES.items():
+        rows = []
+        for problem in problems:
+            rows.append([f"**{problem}**", *[""] * len(BUDGETS)])
+            rows += [[name, *row] for name, row in cells[problem].items()]
+        write_table(table, HEAD, rows)
 
 
 def format_range(percent: pd.Series) -> str:
@@ -252,20 +315,27 @@ def choose_style(name: str) -> dict[str, str]:
     return style | {"color": COLORS[NAMES.index(name)]}
 
 
+def parse_cell(cell: str) -> tuple[float, float]:
+    """Return the accuracy in a cell and half of its interval, both in percent; a baseline has no interval."""
+    interval = re.search(r"± ([\d.]+)", cell)
+    half = float(interval[1]) if interval else math.nan
+    return 100 * float(cell.split()[0]), half if "(" in cell else 100 * half
+
+
 def draw_problem(axis: Axes, problem: str) -> None:
-    """Draw each algorithm's accuracy against its traffic, with 95 % intervals over the seeds."""
-    results = run_selected().query("problem == @problem").drop_duplicates(["row", "MB", "seed"])
-    for name, runs in results.groupby("row", sort=False):
-        accuracy = 100 * runs.pivot(index="MB", columns="seed", values="accuracy_mean")
-        means, halves = zip(*map(confidence_interval, accuracy.to_numpy()), strict=True)
-        axis.errorbar(accuracy.index, means, halves, label=name, elinewidth=0.8, capsize=1.5, **choose_style(name))
-    axis.set(xscale="log", xlabel="total traffic (MB)", ylabel="mean test accuracy (%)")
-    axis.xaxis.set_major_formatter("{x:g}")
+    """Draw each algorithm's accuracy against the budget, with the intervals of the table."""
+    places = [*BUDGETS[:-1], 5 * BUDGETS[-2]]
+    for name, cells in read_problems()[problem].items():
+        means, halves = zip(*map(parse_cell, cells), strict=True)
+        axis.errorbar(places, means, halves, label=name, elinewidth=0.8, capsize=1.5, **choose_style(name))
+    axis.set(xscale="log", xlabel="budget of total traffic (MB)", ylabel="mean test accuracy (%)")
+    axis.set_xticks(places, [label.removesuffix(" MB") for label in HEAD[1:]])
+    axis.minorticks_off()
     axis.grid(alpha=0.3)
 
 
 def draw_traffic(problems: Sequence[str]) -> Figure:
-    """Draw the accuracy of the selected settings against their traffic, with a panel for each of two problems."""
+    """Draw the accuracy of the selected settings against the budget, with a panel for each of two problems."""
     figure, panels = make_panels(height=3.0)
     for axis, problem in zip(panels, problems, strict=True):
         draw_problem(axis, problem)
@@ -280,7 +350,5 @@ def draw_architectures() -> Figure:
     figure = Figure(figsize=(3.25, 3.42), layout="constrained")
     axis = figure.subplots()
     draw_problem(axis, "16 architectures")
-    axis.set_xticks(BUDGETS[:-1])
-    axis.minorticks_off()
     figure.legend(loc="outside lower center", frameon=False, handlelength=3, labelspacing=0.2)
     return figure

@@ -156,6 +156,6 @@ PAGES = {"settings": settings_page, "hooks": hooks_page, "support": support_page
 
 if __name__ == "__main__":
     sys.path.append(str(DOCS.parent / "tests"))  # for support.py
-    (DOCS.parent / "ddjax/cli/help.json").write_text(help_file())
+    (DOCS.parent / "ddjax/cli/help.json").write_text(help_file(), "utf-8")
     for name, make_page in PAGES.items():
         (DOCS / f"reference/{name}.md").write_text(f"{make_page()}\n{NOTICE}\n", "utf-8")

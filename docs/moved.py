@@ -9,5 +9,6 @@ def on_post_build(config):
         page.parent.mkdir(parents=True, exist_ok=True)
         address = "../" * len(Path(old).parts) + new
         page.write_text(
-            f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><a href="{address}">moved</a>'
+            f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><a href="{address}">moved</a>',
+            "utf-8",
         )

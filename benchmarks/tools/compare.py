@@ -49,12 +49,12 @@ def install_tool(tool: str, folder: Path, limit: float) -> Path:
     if not (requirements := REQUIREMENTS[tool]):
         return Path(sys.executable)
     python, record = folder / tool / "bin/python", folder / tool / "installed.json"
-    if not record.exists() or json.loads(record.read_text()) != requirements:
+    if not record.exists() or json.loads(record.read_text("utf-8")) != requirements:
         print(f"installing {' '.join(requirements)}", file=sys.stderr)
         venv.create(folder / tool, symlinks=True)
         command = [sys.executable, "-m", "pip", "--python", str(python), "install", *requirements]
         subprocess.run(command, check=True, stdout=sys.stderr, timeout=limit)
-        record.write_text(json.dumps(requirements))
+        record.write_text(json.dumps(requirements), "utf-8")
     return python
 
 
@@ -106,7 +106,7 @@ def measure_tool(python: Path, tool: str, job: jobs.Job, data: Path, limit: floa
     log, seconds, result, ended = data.with_name(f"{tool}.log"), {}, {}, threading.Event()
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with (
-        log.open("w") as errors,
+        log.open("w", encoding="utf-8") as errors,
         subprocess.Popen(command, stderr=errors, env=os.environ | ENVIRONMENT, **pipes) as child,
     ):
         run = Run(child.pid)

@@ -68,6 +68,6 @@ def score_torch_model(model: Any, path: str) -> float:
 
 def report(name: str, value: float) -> None:
     """Report the `round` that is done, or the final `accuracy`, and wait until `compare.py` has read the clocks."""
-    peak = 1024 * int(re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[0])
+    peak = 1024 * int(re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text("utf-8"))[0])
     print(f"\n{MARK} {name} {value} {peak}", file=sys.__stdout__, flush=True)
     sys.stdin.readline()

@@ -60,6 +60,6 @@ if __name__ == "__main__":
     backend = {"init_args": ray, "client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     with tempfile.TemporaryDirectory() as home:
         # Without this file, Ray asks the metadata servers of clouds where it runs, even with usage statistics off.
-        Path(home, "ray_bootstrap_config.yaml").write_text("{}")
+        Path(home, "ray_bootstrap_config.yaml").write_text("{}", "utf-8")
         os.environ["HOME"] = home
         run_simulation(run_flower.server_app, run_flower.client_app, jobs.read_arguments()[0].clients, "ray", backend)

@@ -23,6 +23,7 @@ NOT_RUN = {
     r"\A(ddjax.plot|ddjax.report)\((results|study)\b.*\n\Z": "is a line of an example, which test_examples.py runs",
     r"^python device_sweep.py": "is a user's script, which test_manual.py runs separately",
     r"^(ddjax|python) \S+ --flagfile=\w+( |$)": "is an experiment on real data; test_docs.py checks its settings",
+    r"encoders\.npz": "needs six models; benchmarks/encoders.py runs it, and test_encoders.py a small version",
     r"^ddjax plots \S+ runs/readme": "draws such an experiment, as benchmarks/pictures.py does",
 }
 # Flags that replace those of a command, or are added to it.
