@@ -15,7 +15,7 @@ import pandas as pd
 import scipy.linalg
 from common import format_against, format_megabytes, run_once, store_once, write_table
 
-import ddjax
+from ddjax.experiments import build
 
 SEEDS = 3
 SETTINGS = {
@@ -89,7 +89,7 @@ def fuse_once(seed: int, rotates: bool, rate: float, decay: float, evaluate_on: 
     The server runs every encoder, so the reference set costs no traffic. A head travels as signs and class scales.
     With `rotates`, each encoder comes with the principal axes of its features, in which Adam converges better.
     """
-    experiment = ddjax.experiments.build(**SETTINGS, algorithm="ds_fl", seed=seed, evaluate_on=evaluate_on)
+    experiment = build(**SETTINGS, algorithm="ds_fl", seed=seed, evaluate_on=evaluate_on)
     data = jax.tree.map(np.asarray, experiment.problem._replace(network=None))
     widths = experiment.facts["inputs"]["feature_extractor"]["widths"]
     bounds = itertools.pairwise(itertools.accumulate(widths, initial=0))

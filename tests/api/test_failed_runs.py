@@ -9,6 +9,7 @@ from flax import linen
 
 import ddjax
 import ddjax.experiments
+from ddjax.experiments import build
 from ddjax.mixing import Compressor
 from ddjax.mixing.compression import sign
 from ddjax.mixing.per_layer import per_layer
@@ -54,13 +55,13 @@ def test_an_extended_run_of_choco_says_that_its_step_changes_and_keeps_the_recor
 def test_a_compressor_that_only_sees_shapes_gets_no_larger_step():
     signs = per_layer(Compressor(*sign()), "matrices")
     settings = {"algorithm": "choco", "compressor": signs, "models": "linear", "topology": "complete", "devices": 8}
-    runs = [ddjax.experiments.build(**settings, rounds=rounds) for rounds in (20, 2000)]
+    runs = [build(**settings, rounds=rounds) for rounds in (20, 2000)]
     assert len({run.simulation.hyperparameters["choco_step_size"] for run in runs}) == 1
 
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])
 def test_a_narrow_layer_does_not_overwrite_its_parameters(dtype):
     model = linen.Sequential([lambda x: x.reshape(len(x), -1), linen.Dense(10, param_dtype=dtype)])
-    notes = ddjax.experiments.build(algorithm="fedavg", models=model, devices=2).facts["notes"]
+    notes = build(algorithm="fedavg", models=model, devices=2).facts["notes"]
     assert notes
     assert not any("overwrit" in note for note in notes)

@@ -51,6 +51,14 @@ def test_each_device_learns_from_the_features_of_its_encoder_and_predicts_raw_te
         assert run.metrics[f"accuracy_mean_linear ({name})"].iloc[-1] == pytest.approx(np.mean(rows == LABELS[100:]))
 
 
+def test_frozen_layers_of_different_widths_predict(folder):
+    run = ddjax.train(
+        **RUN | {"models": "mlp_4"}, dataset=folder / "both.npz", rounds=1, frozen="first", verbose=False
+    )
+    hits = run.predict(TEXTS[100:], device="each")["class"] == np.tile(LABELS[100:], 4)
+    assert hits.mean() == pytest.approx(run.summary["accuracy_mean"])
+
+
 def test_every_encoder_has_unit_scale(folder):
     problem = build(**RUN, dataset=str(folder / "both.npz")).problem
     np.testing.assert_allclose(np.vstack([problem.x, problem.reference]).std(0), 1, atol=0.05)

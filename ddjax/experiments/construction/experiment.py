@@ -430,9 +430,15 @@ class _Assembler(NamedTuple):
         """Record the digests of frozen parameters, and run the checks that need the assembled experiment."""
         facts = self.facts
         _check_shared_heads(experiment)
-        pairs = zip(self.groups, experiment.population.groups, strict=True)
-        if frozen := {group.model: built.learner.frozen for group, built in pairs if built.learner.frozen}:
-            facts["frozen"] = frozen
+        pairs = [
+            (group, built.learner.frozen)
+            for group, built in zip(self.groups, experiment.population.groups, strict=True)
+        ]
+        if frozen := {group.model: digest for group, digest in pairs if digest}:
+            differing = [(group, digest) for group, digest in pairs if digest != frozen.get(group.model, digest)]
+            facts["frozen"] = frozen | {
+                f"{group.model} (view {group.view[0] + 1})": digest for group, digest in differing
+            }
             # With `--frozen` alone, the values may stem from an initializer, whose rounding depends on the processor.
             drawn = self.groups[0].customization.frozen
             facts["frozen_values"] = {parameters.digest: parameters.fingerprint for _, parameters in drawn}

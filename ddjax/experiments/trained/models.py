@@ -270,7 +270,9 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def _check(self, trained: Trained) -> PyTree:
         """Return the shapes of a model's parameters; raise `InputError` if the model has changed since the run."""
         learner = self._learner(trained.model, trained.view)
-        if self._config["data"].get("frozen", {}).get(trained.model, learner.frozen) != learner.frozen:
+        digests = self._config["data"].get("frozen", {})
+        digest = digests.get(f"{trained.model} (view {trained.view[0] + 1})") or digests.get(trained.model)
+        if digest and digest != learner.frozen:
             raise InputError(changed_parameters_message(trained.model))
         shapes = jax.eval_shape(learner.init, jax.random.key(0)).params
         stored = {name: array.shape[1:] for name, array in trained.params.items()}
