@@ -22,6 +22,7 @@ import hypothesis
 import jax
 import numpy as np
 import pytest
+from testlib.deprecations import record_deprecations
 from testlib.reuse import reuse_programs
 from testlib.small import small_problem
 from testlib.tiers import deselect
@@ -235,3 +236,11 @@ def problem():
 def float64():
     with jax.enable_x64(True):
         yield
+
+
+@pytest.fixture(autouse=True)
+def deprecations():
+    """Fail a test in which ddjax uses something that a dependency has deprecated."""
+    with record_deprecations() as messages:
+        yield messages
+    assert not messages

@@ -99,11 +99,10 @@ def _run_features(command_line: CommandLine) -> None:
         raw = describe_unscaled(dataset)
         include = include_digests(settings.include)
         extractor = FeatureExtractor(models[0], examples.kind, examples.scale, raw, reading, origins[0], include)
-        extractor = extractor._replace(
-            further=[*zip(models, origins, strict=True)][1:],
-            widths=[part.shape[1] for part in trains],
-            raw_bytes=measure_raw_bytes(examples.kind, examples.train),
-        )
+        further = [*zip(models[1:], origins[1:], strict=True)]
+        widths = [part.shape[1] for part in trains]
+        raw_bytes = measure_raw_bytes(examples.kind, examples.train)
+        extractor = extractor._replace(further=further, widths=widths, raw_bytes=raw_bytes)
         optional: dict[str, Any] = {"feature_extractor": json.dumps(extractor._asdict())}
         if dataset.owner is not None:
             optional["owner"] = _labels_to_names(dataset.owners, dataset.owner)
