@@ -55,7 +55,7 @@ TRIALS = {
         learning_rate=(0.03, 0.1),
         sharpening_temperature=(0.01, 0.03),
     ),
-    "FedDF, 4 bits": list_trials(
+    "Compressed FedDF, 4 bits": list_trials(
         {"algorithm": "compressed_feddf", "rounds": 40, "local_steps": 10, "compressor": "bits:4"}
         | {"reference_batch_size": 1500},
         learning_rate=(0.1, 0.3),

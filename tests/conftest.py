@@ -241,6 +241,6 @@ def float64():
 @pytest.fixture(autouse=True)
 def deprecations():
     """Fail a test in which ddjax uses something that a dependency has deprecated."""
-    with record_deprecations() as messages:
-        yield messages
-    assert not messages
+    with record_deprecations() as calls:
+        yield calls
+    assert not calls

@@ -16,7 +16,7 @@ def test_only_a_direct_call_of_ddjax_counts(callers, is_caused, deprecations):
     function = eval("lambda: __import__('warnings').warn('old', FutureWarning)", {"__name__": "library.part"})
     for module in callers:
         function = call_from(module, function)
-    with record_deprecations() as messages:
+    with record_deprecations() as calls:
         function()
-    assert messages == (["old"] if is_caused else [])
+    assert calls == (["ddjax.data:1 calls library"] if is_caused else [])
     deprecations.clear()

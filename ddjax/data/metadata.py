@@ -325,6 +325,7 @@ def recount_reference(record: ReferenceSet, problem: Problem, shares: np.ndarray
     is_raw = bool((sent < features).any())
     if is_raw and "bits" in record:
         raise InputError(f"--reference_bits saves nothing, because a raw example has {raw_bytes:,.0f} bytes")
+    record = record | {"bytes_per_device": round(shares.max() * record["bytes_per_device"])}
     record = record | {"bytes_to_distribute": round(sent.sum()) + len(shares) * label_bytes}
     return record | {"is_raw": True} if is_raw else record
 

@@ -5,6 +5,7 @@ from typing import Any
 
 import pandas as pd
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.formatting.scores import find_direction
 from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, TRAINING, escapes_condition, find_withheld
 from ddjax.experiments.options.distillation_weight import describe_weight_rule
@@ -60,14 +61,22 @@ def _describe_conditions(results: ResultTable, runs: pd.DataFrame, stated: Seque
         ran = values_as_run(runs, name)
         without = runs[(runs[name] == "") & (ran == str(getattr(Settings, name)))]
         algorithms = [
-            find_title(runs, algorithm)
+            algorithm
             for algorithm in without["algorithm"].unique()
             if algorithm not in {*runs.drop(without.index)["algorithm"]}
             and any(escapes_condition(algorithm, name, value) for value in values)
         ]
-        if algorithms:
-            sentences.append(f"{join_with_and(algorithms)} ran with {ABSENT[name]}.")
+        titles = join_with_and([find_title(runs, algorithm) for algorithm in algorithms])
+        if name == "compressor" and any(map(_may_compress_itself, algorithms)):
+            sentences.append(f"The compressor did not apply to {titles}.")
+        elif algorithms:
+            sentences.append(f"{titles} ran with {ABSENT[name]}.")
     return sentences
+
+
+def _may_compress_itself(algorithm: str) -> bool:
+    entry = ALGORITHMS.own.get(algorithm.partition(":")[0])
+    return not entry or "method" in entry.traits
 
 
 def _describe_withheld_training(results: ResultTable, runs: pd.DataFrame) -> list[str]:

@@ -40,7 +40,7 @@ def name_column(results: ResultTable, column: str) -> str:
     """Return the name of a column in words; a count of messages says so if it leaves out a reference set."""
     has_reference = any(size > 0 for size in results.cells.get("bytes_reference", ()))
     is_partial = has_reference and column.startswith(("bytes_sent", "bytes_received", "bytes_link"))
-    return column.replace("_", " ") + (", without the reference set" if is_partial else "")
+    return column.replace("_", " ") + (" (without the reference set)" if is_partial else "")
 
 
 def describe_column(results: ResultTable, column: str) -> Quantity:

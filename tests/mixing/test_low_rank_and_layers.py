@@ -230,3 +230,8 @@ def test_a_copy_of_a_compressor_keeps_its_declarations(spec):
     assert any(list_properties(built))
     for copy in compression.Compressor(*built), built._replace(message_bytes=len), require_contraction(built):
         assert list_properties(copy) == list_properties(built)
+
+
+def test_a_bias_with_an_axis_of_heads_is_a_vector():
+    message = {"query": {"bias": jnp.zeros((2, 4, 8))}}
+    assert compressed_bytes(COMPRESSORS.parse("low_rank:1").build(), message) == 4 * 32

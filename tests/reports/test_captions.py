@@ -45,7 +45,7 @@ def test_a_sweep_says_what_a_method_lacks_and_keeps_unrelated_parameters_apart(c
     assert "compressor does not apply to first and second" in said
     for caption in write_caption(results), ddjax.plot(results).caption:
         assert "The setting local steps = 5 did not apply to first and second." in caption
-        assert "first and second ran with no compression." in caption
+        assert "The compressor did not apply to first and second." in caption
         assert "decay" not in caption
 
 

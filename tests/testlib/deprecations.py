@@ -7,28 +7,25 @@ import traceback
 import warnings
 
 
-class _Observer:
-    """Takes the place of a filter's pattern for messages, and matches none."""
+class _Observer(type):
+    """Metaclass of a filter's category, which sees each warning and matches none."""
 
-    def __init__(self):
-        self.messages = []
-
-    def match(self, message):
-        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
-        packages = (frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames)
+    def __subclasscheck__(cls, category):
+        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
+        packages = [frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames]
         # An import is the dependency's own business; other frames of the standard library only pass a call on.
-        packages = (name for name in packages if name not in sys.stdlib_module_names - {"importlib"})
-        innermost = [name for name, _ in itertools.islice(itertools.groupby(packages), 2)]
-        if innermost[1:] == ["ddjax"]:
-            self.messages.append(message)
+        callers = (name for name in packages if name not in sys.stdlib_module_names - {"importlib"})
+        innermost = [name for name, _ in itertools.islice(itertools.groupby(callers), 2)]
+        if issubclass(category, DeprecationWarning | FutureWarning) and innermost[1:] == ["ddjax"]:
+            frame = frames[packages.index("ddjax")]
+            cls.calls.append(f"{frame.f_globals['__name__']}:{frame.f_lineno} calls {innermost[0]}")
         return False
 
 
 @contextlib.contextmanager
 def record_deprecations():
-    """Yield a list that gains each deprecation of a package that ddjax has called directly."""
-    observer = _Observer()
+    """Yield a list that gains each line of ddjax whose direct call of a package is deprecated."""
+    category = _Observer("Observed", (Warning,), {"calls": []})
     with warnings.catch_warnings():
-        for category in DeprecationWarning, FutureWarning:
-            warnings.filters.insert(0, ("default", observer, category, None, 0))
-        yield observer.messages
+        warnings.simplefilter("default", category)
+        yield category.calls

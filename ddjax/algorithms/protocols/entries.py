@@ -13,7 +13,7 @@ from ddjax.algorithms.consensus.rule import call_with_parameters
 from ddjax.algorithms.protocols.algorithm import build_protocol
 from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
 from ddjax.algorithms.registry import ATTACKABLE, WITH_SERVER, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_fewer_than_two_bits
+from ddjax.algorithms.weaknesses import warn_of_few_bits
 from ddjax.backend.mistakes import explain_mistakes, locate_function, restore_rank_promotion
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population
@@ -31,7 +31,10 @@ _REFUSED = {
     "epsilon": "the privacy accountant does not know what it computes from private examples",
     "audit": "the attacker does not know what its messages mean",
 }
+_NEW_PARAMETERS = "to change the models, write net.devices = [group._replace(params=…) for group in net.devices]"
 _ADVICE = {
+    "'tuple' object does not support item assignment|can't set attribute": _NEW_PARAMETERS,
+    r"\.train\(\) takes": "a protocol's net.train takes no targets; call net.distill with them",
     "TracerBool": "Python cannot branch on an array in compiled code; use jnp.where, or the `mask` of an operation",
     "SimpleNamespace' object has no": "state has only round, devices and what the decorator's `state` returns",
     "ProtocolOperations' object has no": "help(ddjax.protocol) says what net offers",
@@ -68,9 +71,11 @@ def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
         raise InputError("a protocol must be a function (state, net, …) that names all its parameters")
     for name, choices in _CHOICES.items():
         if (value := getattr(protocol, name)) not in choices:
-            raise unknown_name_error(f"value of {name}", value, choices)
+            raise unknown_name_error(f"value of {name}", str(value), choices)
+    if protocol.state and not callable(protocol.state):
+        raise InputError("the state of a protocol is a function (net) → dictionary of initial values")
     if not isinstance(protocol.server_model, str) or (protocol.predicts == "server" and not protocol.server_model):
-        raise InputError('server_model takes a default name, such as "mlp"; ddjax.train takes your own model for it')
+        raise InputError('give the decorator a default name, as in server_model="mlp"; a run takes your own model')
     settings = {item.name: item.name for item in parameters[2:]} | {"_compressor": "compressor"}
     traits = {"protocol"}
     if protocol.reference != "none":
@@ -93,7 +98,7 @@ def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
         refuses=_REFUSED,
         defaults={"server_model": protocol.server_model} if protocol.server_model else {},
         title=title,
-        warnings=(_warn_of_silence, warn_of_fewer_than_two_bits),
+        warnings=(_warn_of_silence, functools.partial(warn_of_few_bits, bits=2 if protocol.sends_probabilities else 4)),
     )
 
 
@@ -128,7 +133,9 @@ def _build_algorithm(
             if getattr(visible, name) is not value:
                 raise InputError(f"{place}: an assignment to state.{name} has no effect; return dict({name}=…)")
         if not (changes is None or (isinstance(changes, Mapping) and changes.keys() <= state.variables.keys())):
-            raise InputError(f"{place}: return a dictionary with variables of `state`, which has {[*state.variables]}")
+            raise InputError(f"{place}: return only variables of `state`, which declares {[*state.variables]}")
+        if not isinstance(net.devices, tuple | list) or not all(isinstance(group, Device) for group in net.devices):
+            raise InputError(f"{place}: {_NEW_PARAMETERS}")
         net.devices = _cast_like(f"{place}: net.devices", tuple(net.devices), state.devices)
         cast = {name: _cast_like(f"{place}: {name}", x, state.variables[name]) for name, x in (changes or {}).items()}
         return {"variables": state.variables | cast}

@@ -291,7 +291,7 @@ class ProtocolOperations:
 
     def _read_inputs(self, x: Any, is_at_server: bool) -> jax.Array:
         if x is None and (self.reference is None or (self._setup.is_reference_at_server and not is_at_server)):
-            raise InputError("by the decorator's argument `reference`, these models have no reference set; give them x")
+            raise InputError("these models have no reference set; pass x, or change the decorator's `reference`")
         return self.reference if x is None else x
 
     def _train(self, population: Population, active: Any, term: LossTerm | None, arrays: PyTree) -> PyTree:
