@@ -207,7 +207,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     summary = (
         "Compute features with a pretrained model, as a dataset on which devices train small models:\n\n"
         f"  {command_invocation('features')} facebook/dinov2-small cifar10.npz --output=features.npz\n\n"
-        "MODEL is a model on the Hugging Face Hub, a folder with such a model, or a PyTorch model from --include. "
+        "MODEL is a model on the Hugging Face Hub, a folder with such a model, or a PyTorch model from --include.\n"
         "With several models, a run divides its devices among them."
     )
     flags = setting_fields(FeatureSettings) | _READING

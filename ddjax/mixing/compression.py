@@ -71,6 +71,9 @@ class _Contractive(Compressor):
 
 
 class _Unbiased(Compressor):
+    def variance(self, size: int) -> float:
+        return read_declarations(self).variance(size)
+
     def contracts(self, size: int) -> bool:
         return read_declarations(self).contracts(size)
 

@@ -85,10 +85,10 @@ def unwrap_layers(compressor: Compressor) -> Compressor:
 
 def matrix_shape(name: str, shape: Shape) -> Shape:
     """Return the shape of the parameter with this dotted name in the view `matrices`."""
-    if len(shape) <= 2:
-        return shape or (1,)
     if name.endswith("bias") and not KEEPS_EARLIER_SHAPES.get():  # in Flax's attention, it has an axis of heads
         return (math.prod(shape),)
+    if len(shape) <= 2:
+        return shape or (1,)
     if _OUTPUTS_FIRST.search(name):
         return shape[0], math.prod(shape[1:])
     if len(shape) == 3 and shape[0] > shape[2] and not KEEPS_EARLIER_SHAPES.get():  # [features, heads, size of a head]

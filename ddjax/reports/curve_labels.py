@@ -17,6 +17,7 @@ from ddjax.reports.variables import MODEL
 
 # The flags with which a label begins, in this order and without their names.
 LEADING = ("algorithm", LABEL, "consensus", "topology", "models", MODEL, VERSION)
+_FOLDERS = r"\b\w:[/\\][^:+]*[/\\]|[^:+]*/"  # with a drive letter, or with slashes
 _TEXTS = select_fields(lambda field: field.kind is str)
 
 
@@ -27,9 +28,7 @@ def label_curves(first_runs: pd.DataFrame, names: Sequence[str]) -> list[dict[st
         first_runs["algorithm"] = first_runs["algorithm"].mask(label_names_algorithm(first_runs), "")
     for name in {*names} & _TEXTS.keys():
         paths = [value for value in first_runs[name] if not is_formula(name, value)]
-        basenames = {
-            value: re.sub(r"(\b\w:)?[^:+]*[/\\]", "", value) if value in paths else value for value in first_runs[name]
-        }
+        basenames = {value: re.sub(_FOLDERS, "", value) if value in paths else value for value in first_runs[name]}
         if len(set(basenames.values())) == len(basenames):
             first_runs[name] = first_runs[name].map(basenames)
     titles = {name: find_title(first_runs, name) for name in first_runs["algorithm"] if name}

@@ -25,6 +25,12 @@ def measure_kept_megabytes():
     return (psutil.Process().memory_info().rss - before) >> 20
 
 
+def list_idle_threads():
+    """The threads that stay for the next sweep, as the manual says."""
+    idle = getattr(sys.modules.get("ddjax.backend.thread_pools"), "_idle", {})
+    return {thread for pools in idle.values() for pool in pools for thread in pool._threads}
+
+
 def describe_process():
     loggers = {name: logging.getLogger(name) for name in ("", "absl", "jax", "matplotlib")}
     state = {
@@ -37,7 +43,7 @@ def describe_process():
         "hooks": (sys.excepthook, sys.unraisablehook, threading.excepthook, warnings.showwarning),
         "streams": (sys.stdout, sys.stderr),
         "recursion": sys.getrecursionlimit(),
-        "threads": sorted(thread.name for thread in threading.enumerate()),
+        "threads": sorted(thread.name for thread in {*threading.enumerate()} - list_idle_threads()),
         "children": psutil.Process().children(),
         "allocator keeps freed memory": measure_kept_megabytes() > 100,
         "logging.disable": logging.root.manager.disable,
