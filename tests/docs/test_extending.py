@@ -105,10 +105,19 @@ def test_moon_of_the_manual_has_the_numbers_of_moon(tmp_path, monkeypatch):
 
 
 @pytest.mark.second_tier("docs")
-def test_the_servers_model_follows_the_schedule_and_reports_name_its_labels(recwarn):
+def test_the_protocol_is_short_and_its_server_beats_local_training(recwarn):
     code = SKELETONS["server_teacher"][0]
-    assert len(code.splitlines()) <= 40
+    assert len(code.splitlines()) <= 15
     exec(code, {"__name__": "example"})
+    common = {"models": "linear", "rounds": 100, "local_steps": 3, "learning_rate_schedule": "cosine", "verbose": False}
+    server, local = (ddjax.train(algorithm=name, **common).summary for name in ("server_teacher", "local"))
+    assert server["accuracy_mean"] > local["accuracy_mean"] + 0.02
+    assert not [warning for warning in recwarn if "schedule" in str(warning.message)]
+
+
+@pytest.mark.second_tier("docs")
+def test_a_hand_built_server_follows_the_schedule_and_reports_name_its_labels(recwarn):
+    exec((ROOT / "tests/released/examples/server_teacher.py").read_text("utf-8"), {"__name__": "example"})
     common = {"models": "linear", "rounds": 20, "local_steps": 3, "learning_rate_schedule": "cosine", "verbose": False}
     results = ddjax.sweep(**common, algorithm=["local", "server_teacher"], seeds=1)
     scores = results.query("round == 20").set_index("algorithm")["accuracy_mean"]
