@@ -3,7 +3,8 @@
 import collections
 import os
 from collections.abc import Callable
-from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from concurrent import futures
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from typing import Any
 from weakref import WeakSet
 
@@ -24,8 +25,9 @@ class ReusedPool(Executor):
         self._futures.add(future)
         return future
 
-    def shutdown(self, waits: bool = True, **options: bool) -> None:  # type: ignore[override]
-        """Give the threads back; with `waits`, only after all calls have ended."""
-        wait([*self._futures] if waits else [])
+    def shutdown(self, wait: bool = True, **options: bool) -> None:
+        """Give the threads back; with `wait`, only after all calls have ended."""
+        if wait:
+            futures.wait([*self._futures])
         if self._executor not in self._idle:
             self._idle.append(self._executor)

@@ -115,4 +115,4 @@ class Lookahead:
         if self.compiler:
             self.compiler.close()
         self.clear()
-        self._tracer.shutdown(waits=False)
+        self._tracer.shutdown(wait=False)

@@ -207,9 +207,10 @@ class _Training:
         if "outcome" in saved:
             self._outcomes[cell.name] = Outcome.from_json(saved["outcome"])
             return Run(experiment, name=cell.name)
-        callbacks: list[Callback] = [UndefinedScoreWarner(self._channel.warn), ScheduleWarner(self._channel.warn)]
+        warn = self._channel.warn  # a callback that refers to `self` would keep the data in a reference cycle
+        callbacks: list[Callback] = [UndefinedScoreWarner(warn), ScheduleWarner(warn)]
         if cell.settings.evaluate_on != "validation":  # a search for hyperparameters is expected to try poor ones
-            callbacks.append(CollapseWarner(lambda text: self._channel.warn(f"{cell.label or cell.name}: {text}")))
+            callbacks.append(CollapseWarner(lambda text: warn(f"{cell.label or cell.name}: {text}")))
         if cell.settings.tensorboard:
             callbacks.append(_RowSender(self._channel, position))
         if self._job.make_callbacks:

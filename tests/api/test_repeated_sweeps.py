@@ -1,10 +1,14 @@
 """Sweeps that one process repeats, as in a notebook."""
 
+import gc
 import platform
 import subprocess
 import sys
 
 import pytest
+
+import ddjax
+from ddjax.types import Problem
 
 PROGRAM = """
 import ddjax, numpy as np, psutil
@@ -23,3 +27,20 @@ def test_sweeps_over_50_megabytes_do_not_grow_the_process(tmp_path):
     output = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, check=True, timeout=600)
     megabytes = [*map(float, output.stdout.split())]
     assert megabytes[-1] - max(megabytes[:2]) < 75
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("function", [ddjax.sweep, ddjax.train], ids=["sweep", "train"])
+@pytest.mark.parametrize("algorithm", ["dsgd", "fedproto"])
+def test_no_data_wait_for_the_garbage_collector(function, algorithm):
+    def count_problems():
+        return sum(type(value) is Problem for value in gc.get_objects())
+
+    gc.collect()
+    before = count_problems()
+    gc.disable()
+    try:
+        function(algorithm=algorithm, models="linear", devices=4, rounds=2, verbose=False)
+        assert count_problems() <= before
+    finally:
+        gc.enable()
