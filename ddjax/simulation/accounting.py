@@ -55,13 +55,23 @@ def add_counts(totals: Traffic, carried: Traffic, messages: Traffic) -> tuple[Tr
     """Add a round's `messages` to counts of two words, because 32 bits can overflow between two evaluations."""
 
     def add_carries(carry: jax.Array, total: jax.Array, count: jax.Array) -> jax.Array:
-        high, low = jnp.divmod(jnp.asarray(count, total.dtype), find_count_limit(total))
-        return carry + (high + (total + low >= find_count_limit(total))).astype(carry.dtype)
+        high, low = _split_words(jnp.asarray(count, total.dtype))
+        overflow, _ = _split_words(total + low)
+        return carry + (high + overflow).astype(carry.dtype)
 
     def add_rest(total: jax.Array, count: jax.Array) -> jax.Array:
-        return (total + jnp.asarray(count, total.dtype) % find_count_limit(total)) % find_count_limit(total)
+        _, low = _split_words(jnp.asarray(count, total.dtype))
+        return _split_words(total + low)[1]
 
     return jax.tree.map(add_rest, totals, messages), jax.tree.map(add_carries, carried, totals, messages)
+
+
+def _split_words(counts: jax.Array) -> tuple[jax.Array, jax.Array]:
+    limit = find_count_limit(counts)
+    if counts.dtype.kind == "f":
+        return jnp.divmod(counts, limit)
+    # Division would cost several times as much, for each link in each round.
+    return counts >> (limit.bit_length() - 1), counts & (limit - 1)
 
 
 def find_count_limit(counts: Any) -> int:
