@@ -66,11 +66,12 @@ def _warn_of_extended_choco(experiment: Experiment) -> str:
 def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     """Return a warning if a trained classifier gains less than half as much over guessing as class means do.
 
-    The means come from half of the test examples, and classify the other half. This sign does not depend on the cause,
-    and needs neither a second run nor earlier evaluations.
+    The means come from half of the test examples, but from no more than the devices hold, and classify the other half.
+    This sign does not depend on the cause, and needs neither a second run nor earlier evaluations. Devices that send
+    nothing are not judged, because no model of theirs can know all classes under label skew.
     """
     problem = experiment.problem
-    if last.metric != "accuracy" or last.steps < _FEWEST_STEPS * experiment.population.size:
+    if last.metric != "accuracy" or not last.bytes.total or last.steps < _FEWEST_STEPS * experiment.population.size:
         return ""
     labels = to_host(problem.y_test)
     guess = np.bincount(labels).max() / len(labels)
@@ -80,7 +81,7 @@ def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     count = min(len(labels), max(_PROBED_NUMBERS // math.prod(problem.x_test.shape[1:]), 2))
     rows = np.random.default_rng(0).permutation(len(labels))[:count]
     x = to_host(problem.x_test[rows]).reshape(count, -1)
-    simple = _score_class_means(x, labels[rows])
+    simple = _score_class_means(x, labels[rows], int(to_host(problem.private_counts).sum()))
     if simple - guess < 0.2 or 2 * accuracy > simple + guess:
         return ""
     settings = experiment.resolved.settings
@@ -91,9 +92,10 @@ def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     )
 
 
-def _score_class_means(x: np.ndarray, labels: np.ndarray) -> float:
-    """Return the accuracy on the odd rows of `x` `[M, D]` of the nearest class mean of the even rows."""
-    classes = np.unique(labels[::2])
-    means = np.stack([x[::2][labels[::2] == label].mean(0) for label in classes])
+def _score_class_means(x: np.ndarray, labels: np.ndarray, most_examples: int) -> float:
+    """Return the accuracy on the odd rows of `x` `[M, D]` of the nearest class mean of the first even rows."""
+    train = slice(0, 2 * most_examples, 2)
+    classes = np.unique(labels[train])
+    means = np.stack([x[train][labels[train] == label].mean(0) for label in classes])
     nearest = (2 * x[1::2] @ means.T - np.square(means).sum(1)).argmax(1)
     return float(np.mean(classes[nearest] == labels[1::2]))
