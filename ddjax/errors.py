@@ -117,10 +117,12 @@ def missing_file_error(path: str) -> InputError:
     return InputError(f"there is no file {path!r}")
 
 
-def explain_long_path(path: Any, further: int = 0) -> str:
-    """Return the end of an error message if Windows may have refused `path`, or one `further` characters longer."""
-    if os.name != "nt" or not isinstance(path, str | os.PathLike) or len(os.path.abspath(path)) + further < 248:
-        return ""  # a folder's path has 12 characters fewer than a file's
+def explain_long_path(path: Any, suffix_length: int = 0) -> str:
+    """Return the end of an error message if Windows may have refused `path` with a suffix of this length."""
+    if os.name != "nt" or not isinstance(path, str | os.PathLike):
+        return ""
+    if len(os.path.abspath(path)) + suffix_length < 248:  # the limit for folders
+        return ""
     return "; Windows limits paths to 260 characters, so enable long paths, or work in a folder with a shorter path"
 
 

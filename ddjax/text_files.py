@@ -5,6 +5,7 @@ import codecs
 import gzip
 import io
 import lzma
+import math
 import os
 import zipfile
 import zlib
@@ -78,14 +79,15 @@ def read_content(path: str, kind: str, most: int = 0, remedy: str = _SAVE_ARRAYS
     """
     check_not_special_file(path)
     too_large = InputError(f"{path} is larger than {most / 1e9:.2g} GB; {remedy}")
+    limit = most or math.inf
     content = io.BytesIO()
     try:
         file = Path(path).expanduser()
-        if most and file.stat().st_size > most:
+        if file.stat().st_size > limit:
             raise too_large
         with _open_decompressed(file, path) as stream:
             # `read(most)` would allocate that much at once.
-            while not 0 < most < content.tell() and (block := stream.read(_BLOCK)):
+            while content.tell() <= limit and (block := stream.read(_BLOCK)):
                 content.write(block)
     except FileNotFoundError:
         raise missing_file_error(path) from None
@@ -93,7 +95,7 @@ def read_content(path: str, kind: str, most: int = 0, remedy: str = _SAVE_ARRAYS
         raise
     except _READ_ERRORS as error:
         raise InputError(f"{path} is not a readable {kind}: {getattr(error, 'strerror', None) or error}") from None
-    if 0 < most < content.tell():
+    if content.tell() > limit:
         raise too_large
     return content.getvalue()
 

@@ -146,7 +146,7 @@ def test_a_folder_has_the_digest_that_it_has_always_had_on_linux(tmp_path):
 
 def test_an_error_names_the_limit_on_paths_only_on_windows():
     assert not explain_long_path("runs")
-    assert ("260" in explain_long_path("runs", further=250)) == (os.name == "nt")
+    assert ("260" in explain_long_path("runs", suffix_length=250)) == (os.name == "nt")
 
 
 def test_reading_takes_memory_for_the_file_and_not_for_the_limit(tmp_path):
@@ -158,7 +158,14 @@ def test_reading_takes_memory_for_the_file_and_not_for_the_limit(tmp_path):
     assert peak < 4 * len(text) == 16 * 10**6
 
 
-def test_an_old_glibc_gets_the_largest_threshold_that_it_accepts():
-    with mock.patch("ctypes.CDLL") as library:
+@pytest.mark.parametrize("largest", [2**25, 2**31 - 1], ids=["before 2.35", "since 2.35"])
+def test_glibc_gets_the_largest_threshold_that_it_accepts(largest):
+    options = {}
+
+    def mallopt(option, value):
+        if value <= largest:
+            options[option] = value
+
+    with mock.patch("ctypes.CDLL", return_value=mock.Mock(mallopt=mallopt)):
         host.keep_freed_memory()
-    assert [call.args[1] for call in library().mallopt.mock_calls if call.args[0] == -3] == [2**25, 2**31 - 1]
+    assert options[-3] == largest  # M_MMAP_THRESHOLD in malloc.h

@@ -92,17 +92,20 @@ def _run_features(command_line: CommandLine) -> None:
     ):  # opened first, so that an unwritable output fails before the computation
         for model in models[1:]:  # a mistake must not show only after the work on the earlier models
             _try_model(model, examples, dataset)
-        trains, tests, origins = zip(*(_apply_model(model, examples, dataset) for model in models), strict=True)
-        x_train, x_test = np.hstack(trains), np.hstack(tests)
+        outputs = [_apply_model(model, examples, dataset) for model in models]
+        trains, tests, origins = zip(*outputs, strict=True)
+        x_train = np.hstack(trains)
+        x_test = np.hstack(tests)
         y_train, y_test = (_labels_to_names(dataset.classes, y) for y in (dataset.y_train, dataset.y_test))
         reading = {name: value for name, value in options.items() if value and name not in ("seed", "task")}
         raw = describe_unscaled(dataset)
         include = include_digests(settings.include)
-        extractor = FeatureExtractor(models[0], examples.kind, examples.scale, raw, reading, origins[0], include)
         further = [*zip(models[1:], origins[1:], strict=True)]
         widths = [part.shape[1] for part in trains]
         raw_bytes = measure_raw_bytes(examples.kind, examples.train)
-        extractor = extractor._replace(further=further, widths=widths, raw_bytes=raw_bytes)
+        extractor = FeatureExtractor(
+            models[0], examples.kind, examples.scale, raw, reading, origins[0], include, further, widths, raw_bytes
+        )
         optional: dict[str, Any] = {"feature_extractor": json.dumps(extractor._asdict())}
         if dataset.owner is not None:
             optional["owner"] = _labels_to_names(dataset.owners, dataset.owner)

@@ -80,7 +80,9 @@ def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
 def upgrade_digests(digests: Mapping[str, str], skip_hidden: bool) -> dict[str, str]:
     """Translate path → digest, for unchanged folders whose digests ddjax computed on Windows before 0.12."""
     upgraded = dict(digests)
-    for path in filter(os.path.isdir, digests) if os.name == "nt" else ():
+    if os.name != "nt":
+        return upgraded
+    for path in filter(os.path.isdir, digests):
         root, files = list_hashed_files(path)
         if digests[path] == _digest_files(root, sorted(files), skip_hidden, str):
             upgraded[path] = digest_path(path, skip_hidden=skip_hidden)

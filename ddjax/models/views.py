@@ -1,7 +1,7 @@
 """Models that see only part of the features."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import jax
 import numpy as np
@@ -27,6 +27,11 @@ class OnView(nnx.Module):
     def select(self, x: jax.Array) -> jax.Array:
         """Return the columns of the inputs `[B, …]` that the model sees."""
         return jax.lax.slice_in_dim(x, self.begin, self.end, axis=_view_axis(x.shape[1:]) + 1)
+
+
+def label_view(model: str, view: Sequence[int]) -> str:
+    """Return the name of a model with the number of its view, as in `mlp (view 2)`; stored runs use it as a key."""
+    return f"{model} (view {view[0] + 1})"
 
 
 def view_range(input_shape: tuple[int, ...], number: int, views: int, *bounds: int) -> tuple[int, int]:

@@ -47,10 +47,10 @@ def has_blank_value(runs: pd.DataFrame, name: str) -> pd.Series:
 def parse_where(where: Mapping[str, Any] | str | None) -> dict[str, list[str]]:
     """Convert `{"algorithm": ["dsgd", "choco"]}` or `algorithm=dsgd,choco` to name → the wanted values as texts."""
     if isinstance(where, str):
+        if os.name == "nt":  # shlex would take the backslashes of a path for escapes
+            where = where.replace("\\", 2 * "\\")
         try:
-            parts = [
-                part.partition("=") for part in shlex.split(where.replace("\\", 2 * "\\") if os.name == "nt" else where)
-            ]
+            parts = [part.partition("=") for part in shlex.split(where)]
         except ValueError as error:
             raise InputError(f"where cannot be read: {error}") from None
         if wrong := [name for name, equals, _ in parts if not equals]:

@@ -276,7 +276,7 @@ def write_checkpoint(
         for partial in [folder] if is_saved else folder.parent.glob("*.orbax-checkpoint-tmp*"):
             shutil.rmtree(partial, ignore_errors=True)
         # Orbax's temporary files have paths that are up to 140 characters longer.
-        raise OSError(_describe_write_error(error) + explain_long_path(folder, 140)) from None
+        raise OSError(_describe_write_error(error) + explain_long_path(folder, suffix_length=140)) from None
 
 
 def _describe_write_error(error: Exception) -> str:

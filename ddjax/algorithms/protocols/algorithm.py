@@ -76,7 +76,8 @@ def build_protocol(
     def message_bytes(problem: Problem) -> Traffic:
         leaves, structure = jax.tree.flatten(tree_shapes(problem))
         # A problem that is still on the host may have arrays of float64.
-        return find_sizes(structure, *(leaf.update(dtype=jax.dtypes.canonicalize_dtype(leaf.dtype)) for leaf in leaves))
+        leaves = [leaf.update(dtype=jax.dtypes.canonicalize_dtype(leaf.dtype)) for leaf in leaves]
+        return find_sizes(structure, *leaves)
 
     def check_all(problem: Problem) -> None:
         population.check(problem)

@@ -86,6 +86,7 @@ def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
         traits.add("reference_labels")
     if protocol.server_model:
         settings["_server"] = "server_model"
+    fewest_bits = 2 if protocol.sends_probabilities else 4
     return AlgorithmEntry(
         function.__name__,
         functools.partial(_build_algorithm, protocol),
@@ -98,7 +99,7 @@ def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
         refuses=_REFUSED,
         defaults={"server_model": protocol.server_model} if protocol.server_model else {},
         title=title,
-        warnings=(_warn_of_silence, functools.partial(warn_of_few_bits, bits=2 if protocol.sends_probabilities else 4)),
+        warnings=(_warn_of_silence, functools.partial(warn_of_few_bits, bits=fewest_bits)),
     )
 
 

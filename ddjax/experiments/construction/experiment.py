@@ -61,6 +61,7 @@ from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
 from ddjax.models.build import Constructor
+from ddjax.models.views import label_view
 from ddjax.networks import Topology
 from ddjax.registry import Registry, bound_objects
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
@@ -430,15 +431,13 @@ class _Assembler(NamedTuple):
         """Record the digests of frozen parameters, and run the checks that need the assembled experiment."""
         facts = self.facts
         _check_shared_heads(experiment)
-        pairs = [
-            (group, built.learner.frozen)
-            for group, built in zip(self.groups, experiment.population.groups, strict=True)
-        ]
+        digests = [group.learner.frozen for group in experiment.population.groups]
+        pairs = [*zip(self.groups, digests, strict=True)]
         if frozen := {group.model: digest for group, digest in pairs if digest}:
-            differing = [(group, digest) for group, digest in pairs if digest != frozen.get(group.model, digest)]
-            facts["frozen"] = frozen | {
-                f"{group.model} (view {group.view[0] + 1})": digest for group, digest in differing
-            }
+            for group, digest in pairs:
+                if digest != frozen.get(group.model, digest):  # views of different widths have different layers
+                    frozen[label_view(group.model, group.view)] = digest
+            facts["frozen"] = frozen
             # With `--frozen` alone, the values may stem from an initializer, whose rounding depends on the processor.
             drawn = self.groups[0].customization.frozen
             facts["frozen_values"] = {parameters.digest: parameters.fingerprint for _, parameters in drawn}

@@ -48,7 +48,7 @@ from ddjax.models.inspection import check_embeddings, inspect_model
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import is_users_jax_model, rename_weights
 from ddjax.models.parameters import load_weights
-from ddjax.models.views import measure_view_share
+from ddjax.models.views import label_view, measure_view_share
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects, partition_spec
 from ddjax.types import Problem
@@ -109,7 +109,7 @@ def group_labels(settings: Settings, facts: Mapping[str, Any] | None = None) -> 
     if encoders := [*list_encoders(facts["inputs"] if facts else {})]:
         return [f"{group.model} ({encoders[group.view[0]]})" for group in groups]
     if settings.feature_views > 1:
-        return [f"{group.model} (view {group.view[0] + 1})" for group in groups]
+        return [label_view(group.model, group.view) for group in groups]
     return [group.model for group in groups]
 
 

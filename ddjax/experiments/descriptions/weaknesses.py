@@ -71,7 +71,8 @@ def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     nothing are not judged, because no model of theirs can know all classes under label skew.
     """
     problem = experiment.problem
-    if last.metric != "accuracy" or not last.bytes.total or last.steps < _FEWEST_STEPS * experiment.population.size:
+    is_too_short = last.steps < _FEWEST_STEPS * experiment.population.size
+    if last.metric != "accuracy" or not last.bytes.total or is_too_short:
         return ""
     labels = to_host(problem.y_test)
     guess = np.bincount(labels).max() / len(labels)
@@ -81,7 +82,8 @@ def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     count = min(len(labels), max(_PROBED_NUMBERS // math.prod(problem.x_test.shape[1:]), 2))
     rows = np.random.default_rng(0).permutation(len(labels))[:count]
     x = to_host(problem.x_test[rows]).reshape(count, -1)
-    simple = _score_class_means(x, labels[rows], int(to_host(problem.private_counts).sum()))
+    private_examples = int(to_host(problem.private_counts).sum())
+    simple = _score_class_means(x, labels[rows], private_examples)
     if simple - guess < 0.2 or 2 * accuracy > simple + guess:
         return ""
     settings = experiment.resolved.settings

@@ -205,9 +205,9 @@ def read_sources(paths: Iterable[str]) -> dict[str, bytes]:
     """Return name → content of Python files, and of the modules that they import from their folders."""
     files: dict[str, bytes] = {}
     for path in (Path(text).expanduser().resolve() for text in paths):
-        files |= {
-            file.relative_to(path.parent).as_posix(): file.read_bytes() for file in [path, *_find_local_imports(path)]
-        }
+        for file in [path, *_find_local_imports(path)]:
+            name = file.relative_to(path.parent).as_posix()
+            files[name] = file.read_bytes()
     return files
 
 

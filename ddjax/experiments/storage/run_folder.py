@@ -262,9 +262,10 @@ class RunFolder:
 
     def close(self) -> None:
         """Release the folder, and remove it if nothing was written into it."""
-        for table in (self._metrics, self._devices) if self._has_rows else ():
-            with contextlib.suppress(OSError):
-                find_writable(table)  # the user may have closed it since the last row
+        if self._has_rows:
+            for table in self._metrics, self._devices:
+                with contextlib.suppress(OSError):
+                    find_writable(table)  # the user may have closed it since the last row
         if self._lock:
             self._lock.release()
 

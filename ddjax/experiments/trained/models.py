@@ -33,7 +33,7 @@ from ddjax.models.flax.split import SplitModule, make_abstract_module
 from ddjax.models.frozen import FrozenParameters
 from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
-from ddjax.models.views import view_range, view_shape
+from ddjax.models.views import label_view, view_range, view_shape
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.types import Device, Learner, PyTree
@@ -271,7 +271,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         """Return the shapes of a model's parameters; raise `InputError` if the model has changed since the run."""
         learner = self._learner(trained.model, trained.view)
         digests = self._config["data"].get("frozen", {})
-        digest = digests.get(f"{trained.model} (view {trained.view[0] + 1})") or digests.get(trained.model)
+        digest = digests.get(label_view(trained.model, trained.view)) or digests.get(trained.model)
         if digest and digest != learner.frozen:
             raise InputError(changed_parameters_message(trained.model))
         shapes = jax.eval_shape(learner.init, jax.random.key(0)).params
