@@ -51,49 +51,8 @@ plugins:
             signature_crossrefs: true
             members_order: source
             heading_level: 2
-hooks: [docs/moved.py]
 exclude_docs: |
   /*.py
-extra:
-  moved: # addresses of earlier pages, and where their content is now
-    accelerators: execution/#measure-speed
-    coming_from: extending/#coming-from-other-libraries
-    comparison: results/#logits-against-d-sgd
-    concepts/bytes: communication/#bytes
-    concepts/consensus: method/
-    concepts/method: method/
-    concepts/mixing: communication/
-    decisions: extending/#working-on-ddjax-itself
-    decisions/data: extending/#working-on-ddjax-itself
-    decisions/execution: extending/#working-on-ddjax-itself
-    decisions/method: extending/#working-on-ddjax-itself
-    decisions/runs: extending/#working-on-ddjax-itself
-    decisions/structure: extending/#working-on-ddjax-itself
-    decisions/studies: extending/#working-on-ddjax-itself
-    decisions/sweeps: extending/#working-on-ddjax-itself
-    decisions/systems: extending/#working-on-ddjax-itself
-    design: extending/#working-on-ddjax-itself
-    faults: robustness/
-    guide/convergence: convergence/
-    guide/execution: execution/
-    guide/resuming: experiments/#stop-and-resume
-    guide/sweep: experiments/#sweeps
-    guide/train: getting_started/
-    hub: pretrained/
-    networks: communication/
-    papers: published/
-    questions: results/
-    real_tasks: results/
-    reference/trained: reference/api/
-    results/accelerators: results/#speed
-    results/behaviours: published/
-    results/kernels: results/#speed
-    results/learning: results/
-    results/operations: results/#speed
-    results/speed: results/#speed
-    sweep: experiments/#sweeps
-    systems: algorithms/
-    train: getting_started/
 nav:
   - Overview: index.md
   - Start:

@@ -3,8 +3,6 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from ddjax import deprecated  # noqa: F401 (first, because it installs an import hook)
-
 try:  # Flax uses internals of JAX
     importlib.import_module("flax.nnx")
 except (ImportError, AttributeError) as error:
@@ -96,12 +94,12 @@ if TYPE_CHECKING:
     from ddjax.studies.device_loss import DeviceLoss
 else:
     # These names load `ddjax.experiments`, which takes time, so they are imported when they are first used.
-    # So is `convergence`, which was a module in ddjax 0.1 (see `deprecated.imports`).
     _LAZY = {
         "Callback": "ddjax.experiments.runner",
         "DeviceLoss": "ddjax.studies.device_loss",
         "RunState": "ddjax.experiments.runner",
         "consensus_rule": "ddjax.api.methods",
+        "convergence": "ddjax.api.studies",
         "load_run": "ddjax.experiments.trained.run",
         "make_run_function": "ddjax.api.run_function",
         "method": "ddjax.api.methods",

@@ -19,7 +19,6 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 
 import cloudpickle
 
-from ddjax.deprecated.calls import assign_entry, call_entry, read_own_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
 from ddjax.pickles import load_code
 
@@ -167,8 +166,6 @@ class Entry:
     arguments: tuple[Argument, ...] = ()
     uses: tuple[str, ...] = ()
 
-    __call__ = call_entry  # deprecated
-
     @property
     def names(self) -> tuple[str, ...]:
         """Names of all settings that this component depends on: those passed to `build`, and those in `uses`."""
@@ -223,7 +220,7 @@ class ConfiguredEntry(Entry):
     @functools.cached_property
     def declared(self) -> dict[str, Parameter]:
         """The `parameters` with their defaults. A copy of an entry keeps those that its function takes."""
-        arguments = read_own_signature(self.build).parameters if self.parameters else {}
+        arguments = inspect.signature(self.build, follow_wrapped=False).parameters if self.parameters else {}
         defaults = {name: None if item.default is item.empty else item.default for name, item in arguments.items()}
         defaults |= {name: item.default for name, item in self.parameters.items() if item.default is not _NO_DEFAULT}
         return {
@@ -395,10 +392,9 @@ def _pack_entry(named: NamedObject) -> Entry | bytes:
 def _unpickle_spec(text: str, objects: Collection[tuple]) -> BoundSpec:
     registries = {registry.kind: registry for registry in reversed(_registries)}
     components = []
-    for kind, packed, digest, identity, *_ in objects:
+    for kind, packed, digest, identity in objects:
         entry = load_code(packed) if isinstance(packed, bytes) else packed
-        is_hash = isinstance(identity, str)  # in a pickle of commit bc3b1599 or earlier
-        components.append(NamedObject(registries[kind], entry, digest, None if is_hash else identity))
+        components.append(NamedObject(registries[kind], entry, digest, identity))
     return BoundSpec(text, components)
 
 
@@ -571,8 +567,6 @@ class Registry(Generic[E]):
                 )
             return self._entries[entry.name]
         return cast(E, entry)
-
-    __setitem__ = assign_entry  # deprecated
 
     def __contains__(self, name: object) -> bool:
         return name in self._entries or any(n.registry is self and n.entry.name == name for n in bound_objects(name))

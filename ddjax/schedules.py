@@ -6,7 +6,6 @@ from typing import NamedTuple
 import jax.numpy as jnp
 import optax
 
-from ddjax.deprecated.calls import accepts_initial_and_rounds
 from ddjax.registry import Argument, Entry, Registry, integer_in_range, number_in_range
 
 
@@ -126,7 +125,6 @@ SCHEDULES.add(Entry("exponential", exponential, (_FACTOR,)))
 SCHEDULES.add(Entry("steps", step_decay, (_FACTOR, Argument("ROUNDS", _parse_boundaries))))
 
 
-@accepts_initial_and_rounds
 def build_schedule(spec: str) -> Schedule:
     """Make the schedule named by `spec`.
 

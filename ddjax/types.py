@@ -6,8 +6,6 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from ddjax.deprecated.calls import with_legacy_fields
-
 PyTree = Any
 
 
@@ -32,7 +30,6 @@ class Protection(NamedTuple):
     epsilon: jax.Array
 
 
-@with_legacy_fields(private="private_indices", sizes="private_counts", mixing_matrix="network")
 class Problem(NamedTuple):
     """Data from which the devices learn; jitted functions take it as an argument instead of closing over it.
 
@@ -138,7 +135,6 @@ class StepInfo(NamedTuple):
     activations: Activations | None = None
 
 
-@with_legacy_fields(step="a Learner has two functions instead of `step`: `gradient` and `update`")
 class Learner(NamedTuple):
     """Functions with which ONE device learns; none of them depends on other devices.
 
@@ -297,7 +293,6 @@ TRAITS = {
 }
 
 
-@with_legacy_fields()
 class Mixer(NamedTuple):
     """Aggregation rule that combines the values of the devices, over a graph or through a server.
 
@@ -365,7 +360,6 @@ class DevicesState(NamedTuple):
     devices: tuple[Device, ...]
 
 
-@with_legacy_fields()
 class Algorithm(NamedTuple):
     """Complete algorithm, as pure functions of a state that holds all devices, stacked along a leading axis.
 

@@ -15,7 +15,6 @@ PACKAGE = Path(ddjax.__file__).parent
 TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing imports
 # Subpackages and top-level modules. Those on one line may import one another.
 LAYERS = (
-    ("deprecated",),
     ("types", "errors", "registry", "text_files", "commands", "phrases", "ordering", "pickles", "version"),
     ("stacked", "schedules"),
     ("backend",),

@@ -112,11 +112,6 @@ def test_models_whose_names_differ_in_case_are_both_kept_and_predict_labels_in_a
     assert "probability_α,probability_猫" in redirected.buffer.getvalue().decode()
 
 
-def test_old_names_that_differ_from_a_module_only_in_case():
-    with pytest.warns(DeprecationWarning, match="is now"):
-        assert all(isinstance(getattr(ddjax.models, name), type) for name in ("CNN", "MLP", "Linear"))
-
-
 def test_the_shell_gives_a_quoted_argument_back():
     texts = [r"runs\first", "my runs\\", "it's", "a&b", "x,y", "*.png", "(a)", "", 'say "hi"']
     command = [sys.executable, "-c", "import json, sys; print(json.dumps(sys.argv[1:]))", *texts]

@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, AlgorithmEntry
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population
 from ddjax.learning.accountant import check_no_dp_sgd
@@ -27,7 +26,6 @@ class State(NamedTuple):
     coefficients: jax.Array
 
 
-@renamed_parameters(learners="population")
 def co_regularization(population: Population, *, distillation_weight: float, ridge: float = 0.0) -> Algorithm:
     """Compute in closed form the linear models to which distributed distillation converges.
 

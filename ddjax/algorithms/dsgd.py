@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, AVERAGING
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.mixing import check_mixing
 from ddjax.types import Algorithm, Device, Info, Mixer, MixerState, Problem, Traffic
@@ -27,7 +26,6 @@ class State(NamedTuple):
     mixer: MixerState
 
 
-@renamed_parameters(learners="population")
 def dsgd(population: Population, mixer: Mixer) -> Algorithm:
     """Decentralized SGD (Lian et al., NeurIPS 2017, algorithm 1): local steps, then `θ_n ← Σ_m W[n, m] θ_m`.
 

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
 from ddjax.backend.exchange import read_rows
 from ddjax.backend.sharding import replicate_stacked
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.registry import Entry, Registry
@@ -64,7 +63,6 @@ BALANCING.add(
 BALANCING.add(Entry("full", lambda: Balancing(lambda size: 1, lambda count, size: size)))
 
 
-@renamed_parameters(learners="population")
 def dynamic_averaging(
     population: Population, *, threshold: float, check_every: int = 1, balancing: str = "one"
 ) -> Algorithm:

@@ -17,7 +17,6 @@ from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.backend.eager import infer_shapes
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.backend.sharding import replicate_stacked
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.draws import RoundKeys, count_from_fraction
@@ -53,7 +52,6 @@ class State(NamedTuple):
     memory: PyTree = ()
 
 
-@renamed_parameters(learners="population")
 def fedavg(
     population: Population,
     *,
@@ -363,7 +361,7 @@ class _Rounds:
                 )
             hooks = hooks._replace(variant=self.variant._replace(aggregate=clipping))
         average, server = hooks.aggregate(uploads)
-        return average, server, residuals, losses if "losses" in uploads._read else ()
+        return average, server, residuals, losses if uploads._reads_losses else ()
 
     def _update_server(
         self, turn: _Turn, answers: _Answers, average: PyTree, server: PyTree, residuals: Residuals

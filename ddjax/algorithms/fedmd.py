@@ -1,7 +1,6 @@
 """FedMD: devices alternate between fitting the mean of their logits on public examples and fitting their own data."""
 
 import dataclasses
-import inspect
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +13,6 @@ from ddjax.algorithms.weaknesses import (
     warn_of_public_statistics,
     warn_of_short_local_training,
 )
-from ddjax.deprecated.calls import FEDMD_MIXER, renamed_parameters, warns_of_former_fedmd
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population
 from ddjax.learning.accountant import check_no_dp_sgd
@@ -23,8 +21,6 @@ from ddjax.mixing import Compressor
 from ddjax.types import Algorithm, Device, DevicesState, Problem
 
 
-@renamed_parameters(learners="population", mixer=FEDMD_MIXER)
-@warns_of_former_fedmd
 def fedmd(
     population: Population,
     *,
@@ -144,7 +140,7 @@ def mean_absolute_error(outputs: jax.Array, targets: jax.Array) -> jax.Array:
 ALGORITHMS.add(
     AlgorithmEntry(
         "fedmd",
-        inspect.unwrap(fedmd),  # without the warning, because a run prints a note instead
+        fedmd,
         settings={
             "reference_batch_size": "reference_batch_size",
             "distillation_epochs": "distillation_epochs",

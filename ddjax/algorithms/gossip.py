@@ -8,7 +8,6 @@ import jax.numpy as jnp
 from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
 from ddjax.backend import sharding
 from ddjax.backend.exchange import take_rows
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Phase, Population, round_keys, single_group
 from ddjax.learning.accountant import check_no_dp_sgd
@@ -58,7 +57,6 @@ class State(NamedTuple):
     under_way: Any = ()
 
 
-@renamed_parameters(learners="population")
 def gossip(
     population: Population,
     *,

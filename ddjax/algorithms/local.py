@@ -6,13 +6,11 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.learning import Population, round_keys
 from ddjax.theory.convergence import measure_local_training
 from ddjax.types import Algorithm, DevicesState, Info, Problem, Traffic
 
 
-@renamed_parameters(learners="population")
 def local(population: Population) -> Algorithm:
     """No communication: every device starts from its own initial parameters and learns only from its own data.
 

@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping, Set
 from functools import partial
 from typing import Any
 
-from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.mixing.registry import FAULTS, with_link_rates
 from ddjax.registry import ConfiguredEntry, Registry
 from ddjax.theory.convergence import measure_averaging
@@ -63,7 +62,6 @@ TRAITS = {
     "teaches_first": "Devices compute and exchange their predictions before their local steps.",
     "digests": "After the exchange, devices make one pass over the round's reference examples, apart from their steps.",
     "new_inputs": "Each round has new reference inputs, so a mixer carries no compression errors to the next round.",
-    "fits": "Deprecated: the entry has the `reference_flops` of student distillation.",
     "exact_mean": "All devices need the same mean, so the default mixer `average` stands for `tree`, or for `server` "
     "if devices can miss a round.",
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
@@ -82,7 +80,6 @@ def default_server_learning_rate(settings: Any) -> float:
     return 1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
 
 
-@with_legacy_fields()
 @dataclasses.dataclass(frozen=True)
 class AlgorithmEntry(ConfiguredEntry):
     """Registry entry that says how to build an algorithm, which settings it accepts, and what it sends.
@@ -155,8 +152,6 @@ class AlgorithmEntry(ConfiguredEntry):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if "fits" in self.traits and not self.reference_flops:
-            object.__setattr__(self, "reference_flops", ALGORITHMS.own["student_distillation"].reference_flops)
         if self.offers is None:
             object.__setattr__(self, "offers", (self.mixes or self.sends).replace("logits", "soft_decisions"))
         if not self.family:

@@ -3,7 +3,7 @@
 import dataclasses
 import inspect
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -55,6 +55,9 @@ class Uploads:
     With a robust aggregation rule, each client's parameters are replaced by the result of that rule.
 
     Attributes:
+      model: the parameters that the server has sent in this round, without a device axis.
+      parameters: the clients' parameters with their running statistics, stacked.
+      server: the server's additional state, which the hook `init` has created.
       updates: each client's parameters minus `model`, stacked; zero for a client that did not answer. Running
         statistics, as in BatchNorm, are `None` here.
       ids: `[m]` the clients' indices among all devices.
@@ -66,8 +69,11 @@ class Uploads:
     """
 
     def __init__(self, model: PyTree, parameters: PyTree, server: PyTree, losses: jax.Array, **fields: Any):
-        self._values = {"model": model, "parameters": parameters, "server": server, "losses": losses}
-        self._read: set[str] = set()
+        self.model = model
+        self.parameters = parameters
+        self.server = server
+        self._losses = losses
+        self._reads_losses = False
         self.updates = subtract(without_statistics(parameters), model)
         self.ids = fields["ids"]
         self.examples = fields["examples"]
@@ -79,29 +85,11 @@ class Uploads:
         self._rule = fields.get("rule")
         self._individual = fields.get("individual", parameters)
 
-    def _get(self, name: str) -> Any:
-        self._read.add(name)
-        return self._values[name]
-
-    @property
-    def model(self) -> PyTree:
-        """The parameters that the server has sent in this round, without a device axis."""
-        return self._get("model")
-
-    @property
-    def parameters(self) -> PyTree:
-        """The clients' parameters with their running statistics, stacked."""
-        return self._get("parameters")
-
-    @property
-    def server(self) -> PyTree:
-        """The server's additional state, which the hook `init` has created."""
-        return self._get("server")
-
     @property
     def losses(self) -> jax.Array:
         """`[m]` each client's mean loss over its local steps. If a hook reads this, each upload grows by one number."""
-        return self._get("losses")
+        self._reads_losses = True
+        return self._losses
 
 
 @dataclasses.dataclass(frozen=True)
@@ -302,7 +290,11 @@ class Hooks(NamedTuple):
     def ask_aggregate(self, uploads: Uploads) -> Weights | Update | Parameters:
         """Call the hook `aggregate`, and return its result as one of the three result types."""
         result = with_full_precision(self.call)("aggregate", uploads)
-        return result if isinstance(result, Weights | Update | Parameters) else self._classify_untyped(result, uploads)
+        if not isinstance(result, Weights | Update | Parameters):
+            remedy = f"; {_UNFLATTEN}" if hasattr(result, "shape") else ""
+            expected = "Weights(…), Update(…) or Parameters(…)"
+            raise self.refuse("aggregate", f"must return {expected}, but returned {_outline(result)}{remedy}")
+        return result
 
     def aggregate(self, uploads: Uploads) -> tuple[PyTree, PyTree]:
         """Return the server's new parameters and state."""
@@ -326,28 +318,6 @@ class Hooks(NamedTuple):
         return jax.tree.map(
             lambda new, old: jnp.where(weights.any(), new, old).astype(old.dtype), params, model
         ), server
-
-    def _classify_untyped(self, result: Any, uploads: Uploads) -> Weights | Parameters:
-        """Interpret the plain weights or parameters, alone or paired with a state, that hooks used to return."""
-        value, server = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
-        place = locate_function(cast(Callable, self.variant.aggregate))
-        if getattr(value, "shape", None) == uploads.weights.shape:
-            warn_user(f"{place}: return Weights(weights) from the hook aggregate", DeprecationWarning)
-            return Weights(value, server)
-        if not isinstance(value, dict):
-            remedy = f"; {_UNFLATTEN}" if hasattr(value, "shape") else ""
-            raise self.refuse(
-                "aggregate",
-                f"must return Weights(…), Update(…) or Parameters(…), but returned {_outline(value)}{remedy}",
-            )
-        advice = "Update(update) to add a change to the model, or Parameters(parameters) to replace the model"
-        certain = bool(uploads._read & {"model", "parameters"})
-        # Without these two fields, a hook can know the model only from a state that follows the model.
-        if not certain and ("server" not in uploads._read or server is uploads._values["server"]):
-            raise self.refuse("aggregate", f"returned what seems to be an update, not parameters; return {advice}")
-        text = f"{place}: the result of the hook aggregate replaces the model; return {advice}"
-        warn_user(text, DeprecationWarning if certain else UserWarning)
-        return Parameters(value, server)
 
 
 def complete_parameters(part: PyTree, tree: PyTree) -> PyTree:

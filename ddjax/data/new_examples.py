@@ -30,7 +30,6 @@ from ddjax.data.tabular.encoding import read_target
 from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows
 from ddjax.data.tabular.table import Table, find_target_column, match_ignoring_case, name_by_position
 from ddjax.data.texts import clean_text
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.text_files import read_text
 
@@ -67,7 +66,6 @@ class ExtraTest(NamedTuple):
     notes: tuple[str, ...]
 
 
-@renamed_parameters(facts="metadata", request="options")
 def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptions) -> NewExamples:
     """Read examples for prediction, and preprocess them in the same way as the training examples.
 
@@ -102,7 +100,6 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     return NewExamples(x, names, notes + input_notes, identifiers)
 
 
-@renamed_parameters(facts="metadata", request="options")
 def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions) -> ExtraTest:
     """Read an extra test set, and preprocess its inputs and targets in the same way as the training examples.
 

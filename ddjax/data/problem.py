@@ -38,7 +38,6 @@ from ddjax.data.preprocessing.typical import describe_typical
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
 from ddjax.data.sparse import MATRIX
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError, warn_user
 from ddjax.learning.tasks import infer_task
 from ddjax.networks import as_network
@@ -64,7 +63,6 @@ class NoReferenceError(InputError):
 _DEFAULT_READING = ReadOptions()
 
 
-@renamed_parameters(mixing_matrix="network")
 def make_problem(
     dataset: Any,
     network: Any,

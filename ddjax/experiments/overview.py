@@ -18,7 +18,6 @@ from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
 from ddjax.data.partitioning.partitions import describe_partition
 from ddjax.data.preprocessing.pretrained import list_encoders
-from ddjax.deprecated.calls import FEDMD
 from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import black_pixel
@@ -71,8 +70,6 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     )
     backend = jax.default_backend().upper()
     yield (f"{settings.algorithm} on {settings.dataset}, {format_count(settings.rounds, 'round')}, on a {backend}")
-    if settings.algorithm == "fedmd":
-        yield (f"  note       {FEDMD}")
     proxy = experiment.resolved.settings.proxy
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
     if server_model := experiment.resolved.settings.server_model:

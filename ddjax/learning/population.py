@@ -20,7 +20,6 @@ from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
 from ddjax.backend.sharding import mesh_platform, replicate_stacked, shard_count
 from ddjax.backend.strategies import limit_training_chunk
-from ddjax.deprecated.calls import renamed_parameters, with_legacy_fields
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
@@ -143,7 +142,6 @@ class _StepCarry(NamedTuple):
     carried: PyTree
 
 
-@with_legacy_fields(_server="server_options")
 @dataclasses.dataclass(frozen=True)
 class Population:
     """All devices (clients, or nodes), grouped by architecture; each group is stacked along a leading device axis.
@@ -183,7 +181,6 @@ class Population:
     server_options: Any = dataclasses.field(default=None, kw_only=True, repr=False)
     uniform_start: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     sequential: bool = dataclasses.field(default=False, kw_only=True)
-    _legacy: bool = dataclasses.field(default=False, kw_only=True, repr=False)  # accepted, but without effect
     _minibatch_bytes: int = dataclasses.field(default=0, kw_only=True, repr=False)  # if set, they limit a CPU's chunks
     # Groups, and the shapes that tracing has found for them in any population that differs only in hyperparameters.
     _shared_shapes: tuple[Any, Any] = dataclasses.field(default=(None, None), kw_only=True, repr=False, compare=False)
@@ -243,7 +240,6 @@ class Population:
             for group, members in self.members()
         )
 
-    @renamed_parameters(known="mask")
     def train(
         self,
         key: jax.Array,
@@ -308,7 +304,6 @@ class Population:
         )
         return trained, concatenated._replace(gradients=gradients)
 
-    @renamed_parameters(known="mask")
     def train_group(
         self,
         group: Group,

@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend.strategies import is_tracing_for
-from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.models.packing import WORD
@@ -16,7 +15,6 @@ from ddjax.phrases import format_count
 from ddjax.types import Problem
 
 
-@with_legacy_fields()
 class Task(NamedTuple):
     """Definition of a supervised task (classification or regression), for a model `f(x)` that has `K` outputs.
 

@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.networks.matrices import Dense, IndexedDense
 from ddjax.networks.network import MixingMatrix, Network, NetworkRound
@@ -58,7 +57,6 @@ class Cycle(Network):
         return self.matrices.ends(counts)
 
 
-@with_legacy_fields(mixing_matrix="weights")
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Relabeled(Network):
@@ -99,7 +97,6 @@ class Relabeled(Network):
         return Dense(self.weights).sample_matrices()
 
 
-@with_legacy_fields(devices="size")
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class ErdosRenyi(Network):

@@ -10,7 +10,6 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.backend import sharding, strategies
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.networks.hops import circulant_product as hop_product
 from ddjax.networks.hops import find_hops
@@ -159,13 +158,11 @@ class Links(MixingMatrix):
     def _sums(self, weights: jax.Array) -> jax.Array:
         return jax.ops.segment_sum(weights, self.receivers, self.devices, indices_are_sorted=True)
 
-    @renamed_parameters(own="diagonal")
     def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "Links":
         """Return a matrix with the given `diagonal` and link `weights`, with each row divided by its sum."""
         total = diagonal + self._sums(weights)
         return dataclasses.replace(self, own=diagonal / total, weights=weights / total[self.receivers])
 
-    @renamed_parameters(kept="mask")
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "Links":
         """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool), 0, self.weights)

@@ -9,7 +9,6 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.backend import sharding, strategies
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.networks.hops import circulant_product
 from ddjax.networks.network import Inboxes, MixingMatrix, sum_inboxes
 
@@ -85,13 +84,11 @@ class Dense(MixingMatrix):
         """Return a Boolean mask `[N]` of the devices `n` that have a link to the device `targets[n]`."""
         return (self.links() * self.pushes(targets)).sum(0) > 0
 
-    @renamed_parameters(own="diagonal")
     def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "Dense":
         """Return a matrix with the given `diagonal` and link `weights`, with each row divided by its sum."""
         rows = weights + jnp.diag(diagonal)
         return Dense(rows / rows.sum(1, keepdims=True))
 
-    @renamed_parameters(kept="mask")
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> "Dense":
         """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool) | jnp.eye(self.devices, dtype=bool), 0, self.weights)

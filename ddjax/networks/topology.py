@@ -16,7 +16,6 @@ import scipy.sparse
 
 from ddjax.backend.exclusive import run_exclusively
 from ddjax.backend.memo import Identity, compute_once
-from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.networks import spectrum
 from ddjax.networks.base_graph import base_graph
@@ -51,7 +50,6 @@ if TYPE_CHECKING:
     import networkx as nx
 
 
-@with_legacy_fields(mixing_matrix="network")
 class Topology(NamedTuple):
     """Validated communication graph with its mixing matrices.
 

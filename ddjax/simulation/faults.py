@@ -7,7 +7,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.deprecated.calls import keep_later_attributes
 from ddjax.errors import InputError
 from ddjax.learning import draw_without_replacement, round_keys
 from ddjax.learning.draws import count_from_fraction
@@ -71,7 +70,6 @@ def with_faults(algorithm: Algorithm) -> Algorithm:
             training = training if present is None else training & present
         faulty = dataclasses.replace(network, present=present, training=training)
         after, info = algorithm.round(key, before, problem._replace(network=faulty))
-        after = keep_later_attributes(before, after)
         if present is not None:
             after = _restore_absent(present, after, before, algorithm.extras.get("shared", ()))
             info = _mask_absent(present, info)

@@ -10,7 +10,6 @@ import numpy as np
 from ddjax.algorithms.events import Activity
 from ddjax.backend import host, unstable
 from ddjax.backend.waits import waiting_for
-from ddjax.deprecated.calls import with_legacy_fields
 from ddjax.errors import InputError
 from ddjax.learning import infer_task
 from ddjax.simulation import accounting
@@ -25,7 +24,6 @@ from ddjax.types import Algorithm, Problem, Traffic
 _PACE = 0.5
 
 
-@with_legacy_fields()
 class Evaluation(NamedTuple):
     """Metrics of a run at one round.
 

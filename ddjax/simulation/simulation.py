@@ -21,7 +21,6 @@ from ddjax.backend.unstable import (
     open_program,
 )
 from ddjax.backend.waits import waiting_for
-from ddjax.deprecated.calls import keep_later_attributes, renamed_parameters, with_legacy_fields
 from ddjax.errors import DivergedError
 from ddjax.networks import Faulty
 from ddjax.simulation.accounting import add_counts, check_message_kinds
@@ -208,8 +207,7 @@ class _AlgorithmMaker:
 
     def round(self, key: jax.Array, state: Any, problem: Problem, values: Any) -> tuple[Any, Info]:
         """Run one round with the hyperparameters `values`."""
-        after, info = self(values).round(key, state, problem)
-        return keep_later_attributes(state, after), info
+        return self(values).round(key, state, problem)
 
 
 def _reuse_trace(traced: jax.stages.Traced) -> Callable:
@@ -219,7 +217,6 @@ def _reuse_trace(traced: jax.stages.Traced) -> Callable:
     return lambda *arguments: jax.tree.unflatten(structure, program(*jax.tree.leaves(arguments)))
 
 
-@with_legacy_fields(numbers="hyperparameters")
 class Simulation:
     """Algorithm compiled for a problem; one compilation serves any number of rounds and runs.
 
@@ -448,7 +445,6 @@ class Simulation:
         """Place arrays on the mesh; every process must pass the same values."""
         return sharding.place_on_mesh(tree, layout or sharding.replicated_sharding(self.mesh))
 
-    @renamed_parameters(what="program")
     def lower(self, program: str = "advance") -> jax.stages.Lowered:
         """Lower the training loop or the evaluation (as `jax.jit(f).lower` does), using only the shapes of the inputs.
 

@@ -39,7 +39,6 @@ _NEEDS = {
     "omega": "an algorithm that sends parameters or gradients uncompressed, or with a single unbiased compressor such "
     "as unbiased_random_k",
 }
-_KEEP_DEFAULTS = ("P", "omega")  # programs for commit ca758137 may give a function their own values of these
 
 
 class Rule(Deferred):
@@ -105,7 +104,6 @@ def _read_rule(name: str, value: Any) -> Any:
         required = [item.name for item in parameters if item.default is item.empty]
         if {*required} <= SYMBOLS.keys():
             symbols = [item.name for item in parameters if item.name in SYMBOLS]
-            symbols = [name for name in symbols if name in required or name not in _KEEP_DEFAULTS]
             rule = Rule(_describe_function(value, symbols))
             rule.symbols = symbols
             rule.function = value

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from ddjax.backend.waits import waiting_for
-from ddjax.deprecated.calls import FEDMD
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.file_names import WARNINGS
@@ -237,8 +236,6 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
 
 def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporter: Reporter) -> None:
     """Report the given settings that have no effect, or another effect than a user may expect."""
-    if any(run.settings.algorithm == "fedmd" for run in runs):
-        reporter.say(f"note: {FEDMD}")
     weights = {describe_default_weight(run.settings, {*command_line.present, *run.grid.lists}) for run in runs}
     rules = describe_applied_weights(run.settings for run in runs if run.values["polyak_limit"] is not None)
     for note in (*plan.describe_formulas(runs), *(weights - {""}), *rules):

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.learning import Population
 from ddjax.learning.draws import pad_with_own_example
@@ -40,7 +39,6 @@ class Quantities(NamedTuple):
     consensus_error: jax.Array
 
 
-@renamed_parameters(learners="population")
 def measure_distillation(
     population: Population,
     state: Any,
@@ -97,7 +95,6 @@ def measure_distillation(
     return Quantities(values.mean(), _squared_norms(common), _squared_norms(separate), error)
 
 
-@renamed_parameters(learners="population")
 def measure_averaging(population: Population, state: Any, problem: Problem) -> Quantities:
     """Compute the convergence metrics for a state of `dsgd`, or of another algorithm that averages parameters.
 
@@ -123,7 +120,6 @@ def measure_averaging(population: Population, state: Any, problem: Problem) -> Q
     return Quantities(values.mean(), _squared_norms(mean_gradient), _squared_norms(separate), error)
 
 
-@renamed_parameters(learners="population")
 def measure_local_training(population: Population, state: Any, problem: Problem) -> Quantities:
     """Compute the convergence metrics for a state of the algorithm `local` or `centralized`.
 
@@ -141,7 +137,6 @@ def measure_local_training(population: Population, state: Any, problem: Problem)
     return Quantities(values.mean(), norms, norms, unknown)
 
 
-@renamed_parameters(learners="population")
 def full_batch_gradients(
     population: Population, devices: tuple[Device, ...], problem: Problem, targets: jax.Array | None = None
 ) -> tuple[jax.Array, tuple[PyTree, ...]]:

@@ -5,7 +5,6 @@ from typing import Any
 
 import jax
 
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.learning import Population
 from ddjax.learning.draws import pad_with_own_example
 from ddjax.theory.convergence import measure_averaging, measure_distillation, private_example_mask
@@ -13,7 +12,6 @@ from ddjax.theory.endpoint import EndPoint, classify_stationary_point
 from ddjax.types import Problem, PyTree
 
 
-@renamed_parameters(learners="population")
 def examine_devices(
     population: Population, state: Any, problem: Problem, measure: Callable, devices: int
 ) -> list[EndPoint]:

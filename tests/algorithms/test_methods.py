@@ -1,7 +1,6 @@
 """`ddjax.method` and the baselines that are written with it, against loops in NumPy and counts by hand."""
 
 import itertools
-import warnings
 from functools import partial
 
 import jax
@@ -188,12 +187,7 @@ def plan_names(entry):
 
 
 def test_a_method_for_one_size_of_model_takes_only_its_own_settings():
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", DeprecationWarning)
-        names = plan_names(ddjax.method(precondition, dimension=12))
-    assert names == ["precondition-536ecd4bb8"]  # as in commit 294d11f4
-    with pytest.warns(DeprecationWarning, match=r"dimension=P"):
-        assert plan_names(ddjax.method(precondition)) == names
+    assert plan_names(ddjax.method(precondition, dimension=12)) == ["precondition-536ecd4bb8"]
     with pytest.raises(ddjax.InputError, match="a positive integer"):
         ddjax.method(precondition, dimension=(3, 4))
 

@@ -58,9 +58,9 @@ def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
 
 
 def test_no_other_warning_chooses_its_own_line():
-    """The deprecated names and `build` are called directly by users, so a fixed `stacklevel` is right for them."""
+    """Users call `build` directly, so a fixed `stacklevel` is right for it."""
     package = Path(ddjax.__file__).parent
-    files = [path for path in package.rglob("*.py") if path.parent.name != "deprecated"]
+    files = package.rglob("*.py")
     direct = {
         path.name for path in files if "warnings.warn" in path.read_text("utf-8").replace("warnings.warn_explicit", "")
     }

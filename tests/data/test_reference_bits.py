@@ -1,15 +1,12 @@
 """`reference_bits` rounds the reference set, and counts its bits."""
 
-import json
-from pathlib import Path
-
 import numpy as np
 import pytest
 
 import ddjax
 from ddjax.algorithms import CONSENSUS
 from ddjax.experiments import Settings, add_setting, build
-from ddjax.experiments.options.parameters import ADDED_SETTINGS, list_shipped_fields
+from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.experiments.options.resolution import check_settings
 
 RNG = np.random.default_rng(0)
@@ -76,11 +73,7 @@ def test_only_a_reference_set_on_the_devices_is_rounded(algorithm, is_used):
     assert ("reference_bits" in check_settings(Settings(algorithm=algorithm, reference_bits=2)).used) == is_used
 
 
-_SURFACE = json.loads((Path(__file__).parents[1] / "released/1de73b06/surface.json").read_text("utf-8"))
-_RELEASED = {*_SURFACE["flags"]["train"], "loss_function", "liars", "prior_adjustment"}
-
-
-@pytest.mark.parametrize("name", sorted(list_shipped_fields(Settings).keys() - _RELEASED))
+@pytest.mark.parametrize("name", ["reference_bits", "server_model"])
 def test_a_users_code_keeps_the_name_of_a_later_setting(name, monkeypatch):
     """A release must not break the rules, methods and settings that users wrote before it."""
     monkeypatch.setattr(CONSENSUS, "_entries", dict(CONSENSUS._entries))

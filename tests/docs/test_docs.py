@@ -130,13 +130,6 @@ def test_the_manual_has_every_part(registry, page):
     assert {entry.name for entry in entries(registry)} <= names
 
 
-def test_addresses_of_earlier_pages_lead_to_headings_of_today():
-    moved = re.search(r"^  moved:.*\n((?:    .+\n)+)", (ROOT / "mkdocs.yml").read_text("utf-8"), re.MULTILINE)[1]
-    for old, page, heading in re.findall(r"^    (\S+): (\w+)/(?:#(\S+))?$", moved, re.MULTILINE):
-        assert not (ROOT / f"docs/{old}.md").exists()
-        assert not heading or heading in headings(ROOT / f"docs/{page}.md"), heading
-
-
 @pytest.mark.parametrize("name", bundled_flag_files())
 def test_flag_files_are_understood(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

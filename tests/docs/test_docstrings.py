@@ -43,7 +43,7 @@ def public(package):
 DESCRIBED = dict(each for name in PACKAGES + MODULES for each in public(importlib.import_module(name)))
 DESCRIBED |= {
     f"{each.__module__}.{each.__name__}": each
-    for each in (Group, LossTerm, Population, Simulation, ddjax.DeviceLoss, ddjax.convergence.__wrapped__)
+    for each in (Group, LossTerm, Population, Simulation, ddjax.DeviceLoss, ddjax.convergence)
 }
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from testlib.commands import call, sweep
+from testlib.commands import sweep
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
@@ -26,14 +26,6 @@ SKELETONS = {
 
 def test_there_is_one_for_each_kind_of_part():
     assert len(SKELETONS) == 16
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("path", sorted(ROOT.glob("tests/released/examples/*.py")), ids=lambda path: path.stem)
-def test_an_example_of_a_released_manual_still_runs(path, tmp_path, monkeypatch):
-    monkeypatch.chdir(path.parent)
-    flags = path.read_text("utf-8").splitlines()[0].split()[3:]
-    assert call(*flags, "--rounds=4", "--devices=4", "--models=linear", f"--output_dir={tmp_path}") == 0
 
 
 @pytest.mark.second_tier("docs")
@@ -117,7 +109,7 @@ def test_the_protocol_is_short_and_its_server_beats_local_training(recwarn):
 
 @pytest.mark.second_tier("docs")
 def test_a_hand_built_server_follows_the_schedule_and_reports_name_its_labels(recwarn):
-    exec((ROOT / "tests/released/examples/server_teacher.py").read_text("utf-8"), {"__name__": "example"})
+    exec((ROOT / "tests/extensions/server_teacher.py").read_text("utf-8"), {"__name__": "example"})
     common = {"models": "linear", "rounds": 20, "local_steps": 3, "learning_rate_schedule": "cosine", "verbose": False}
     results = ddjax.sweep(**common, algorithm=["local", "server_teacher"], seeds=1)
     scores = results.query("round == 20").set_index("algorithm")["accuracy_mean"]

@@ -20,7 +20,6 @@ from ddjax.experiments.options import extensions
 from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.mixing import MIXERS
-from ddjax.studies.settings import study_fields
 from ddjax.sweeps.plan import hashed_run_name, sweep_fields
 
 FILE = """
@@ -136,16 +135,6 @@ def refuses(name):
     except InputError:
         return True
     return False
-
-
-def test_a_released_flag_can_be_added_only_if_it_is_a_keyword_only_setting():
-    """A user's file may have taken the name of a later flag, and then keeps it."""
-    fields = sweep_fields() | study_fields() | advise.advice_fields()
-    released = json.loads((Path(__file__).parents[1] / "released/0fe83f4/surface.json").read_text("utf-8"))["flags"]
-    accepted = {name for name in fields if not refuses(name)}
-    taken = {name for command in ("train", "sweep", "convergence", "advise") for name in released[command]}
-    keyword_only = {field.name for field in dataclasses.fields(Settings) if field.kw_only}
-    assert accepted == fields.keys() - (taken - keyword_only) - {"prior_adjustment"}
 
 
 def test_a_setting_that_no_entry_takes_is_refused():

@@ -19,7 +19,6 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.api.translation import read_keywords
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.experiments import Settings, add_setting, build
 from ddjax.experiments.options import resolution
 from ddjax.mixing import MIXERS, MixerEntry
@@ -268,8 +267,7 @@ def test_in_a_sweep_a_users_setting_reaches_only_the_entries_that_take_it():
     assert cells("--algorithm=student_distillation", "--decay=0.1")[0].settings.decay == 0.1
 
 
-def test_a_parameter_is_found_behind_renamed_parameters_and_in_a_wrapper_around_them():
-    @renamed_parameters(learners="population")
+def test_a_parameter_has_the_default_of_a_wrapper_and_not_of_the_wrapped_function():
     def shipped(population, pull=0.25): ...
 
     @functools.wraps(shipped)

@@ -12,7 +12,6 @@ import jax
 from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, find_outline, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.algorithms.registry import AVERAGING, TRAINING, AlgorithmEntry
-from ddjax.deprecated.model_sizes import retry_with_sizes_in_errors
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.networks.checks import STOCHASTIC
@@ -145,22 +144,17 @@ def _trace_operations(
 
     The `digests` of its code are part of the cache's key, because a notebook may redefine a function that it calls.
     """
+    shape = devices, int(dimension or _TRIAL_DIMENSION)
+    outlines = []
 
-    def trace(size: int) -> frozenset[str]:
-        outlines = []
-
-        def run(traced: dict[str, Any]) -> None:
-            outlines.append(run_dry(method, (devices, size), sampling, None, dict(static) | traced))
-
-        jax.eval_shape(run, dict.fromkeys(floats, 1.0))
-        return outlines[-1].used
+    def run(traced: dict[str, Any]) -> None:
+        outlines.append(run_dry(method, shape, sampling, None, dict(static) | traced))
 
     try:
-        return trace(int(dimension or _TRIAL_DIMENSION))
+        jax.eval_shape(run, dict.fromkeys(floats, 1.0))
     except Exception:  # of any type, from the user's code
-        if dimension:
-            return None
-    return retry_with_sizes_in_errors(trace, _TRIAL_DIMENSION, method.function)
+        return None
+    return outlines[-1].used
 
 
 def _warn_of_silence(run: Any) -> str:

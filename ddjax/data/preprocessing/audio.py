@@ -9,7 +9,6 @@ import numpy as np
 
 from ddjax.data.dataset import Raw
 from ddjax.data.limits import check_memory
-from ddjax.deprecated.calls import renamed_parameters
 from ddjax.errors import InputError
 from ddjax.types import working_dtype
 
@@ -21,7 +20,6 @@ _AT_A_TIME = 256  # audio clips per step, to save memory
 _SAMPLES_AT_A_TIME = 2**24
 
 
-@renamed_parameters(sounds="clips")
 def log_mel(clips: np.ndarray, sample_rate: int, training: np.ndarray | None = None) -> np.ndarray:
     """Compute log-mel spectrograms: the logarithm of the power in 32 bands that the ear perceives as equally wide.
 

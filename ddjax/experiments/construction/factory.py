@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import inspect
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -19,7 +20,6 @@ from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
 from ddjax.data.labels import NEXT_TOKEN
-from ddjax.deprecated.calls import read_own_signature
 from ddjax.errors import InputError
 from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.byzantine import ALL_HONEST, ThreatModel, draw_byzantine_devices
@@ -571,7 +571,7 @@ def _check_arguments(function: Callable, /, *arguments: Any, **keywords: Any) ->
     renamed = getattr(function, "renamed_parameters", {})
     current = {renamed.get(name, name): value for name, value in keywords.items()}
     try:
-        read_own_signature(function).bind(*arguments, **current)
+        inspect.signature(function, follow_wrapped=False).bind(*arguments, **current)
     except TypeError as error:
         raise InputError(
             f"{locate_function(function)}: {error}; after the population, the function must take the keys of the "

@@ -148,7 +148,7 @@ def _find_flag_file(name: str, parents: tuple[Path, ...]) -> Path:
     for candidate in (path, Path(f"{path}.flags"), *siblings):
         if candidate.exists() and not candidate.is_dir():
             return candidate
-    if path.name == name or path.parts[-3:-1] == ("scripts", "flags"):  # their folder in earlier versions
+    if path.name == name:
         published = PUBLISHED / f"{path.name.removesuffix('.flags')}.flags"
         if published.exists():
             return published

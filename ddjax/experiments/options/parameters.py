@@ -8,13 +8,13 @@ setting, such as `delta`, `Settings` holds it under the *key* `delta_`, and the 
 import contextlib
 import dataclasses
 import functools
+import inspect
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.backend.contexts import set_temporarily
-from ddjax.deprecated.calls import read_own_signature
 from ddjax.errors import InputError
 from ddjax.experiments.options.fields import ADDED_SECTION, Field, Role, Sweep, builtin_fields
 from ddjax.mixing import MIXERS
@@ -190,6 +190,6 @@ def list_shipped_fields(settings: type) -> dict[str, Field]:
 def describe_undeclared_argument(name: str, algorithm: Any = None) -> str:
     """Say how to make an argument of this `algorithm` or of a registered one a setting; empty if none has it."""
     for entry in [algorithm] if isinstance(algorithm, ConfiguredEntry) else ALGORITHMS.additions():
-        if name in read_own_signature(entry.build).parameters and name not in entry.settings:
+        if name in inspect.signature(entry.build, follow_wrapped=False).parameters and name not in entry.settings:
             return f'declare it in the entry of {entry.name}, as in parameters={{"{name}": Parameter("Its help.")}}'
     return ""
