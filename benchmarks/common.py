@@ -54,7 +54,7 @@ def run_sweep(flagfile: str, *flags: str, name: str = "") -> pd.DataFrame:
     """Run what is missing of a sweep; return the evaluations of its finished runs, with their traffic in `MB`."""
     folder = RUNS / (name or flagfile)
     if not (folder / "tested.csv").exists():
-        run_ddjax("sweep", f"--flagfile={flagfile}", *flags, f"--sweep_dir={folder}")
+        run_ddjax("sweep", f"--flagfile={flagfile}", *flags, f"--output_dir={folder}")
     results = pd.read_parquet(folder / "results.parquet")
     if (results.status != "done").any():
         sys.exit(f"runs of {flagfile} with the selected settings did not finish; see {folder / 'failures.csv'}")

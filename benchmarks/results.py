@@ -56,7 +56,7 @@ def logits_against_dsgd() -> None:
 def byzantine_devices() -> None:
     """Compare aggregation rules under a sign-flipping attack."""
     results = run_sweep("liars")
-    results["percent"] = (100 * results.liars.str.removeprefix("flip:").astype(float)).round().astype(int)
+    results["percent"] = (100 * results.byzantine.str.removeprefix("flip:").astype(float)).round().astype(int)
     accuracies = {rule: final_by_seed(rows, by="percent") for rule, rows in results.groupby("mixing", sort=False)}
     rows = [[f"`{rule}`", *(format_against(one, p, 0) for p in (0, 10, 20, 40))] for rule, one in accuracies.items()]
     write_table("byzantine", ["`--mixing`", "no attack", "10 % Byzantine", "20 %", "40 %"], rows)

@@ -73,7 +73,7 @@ FOLDER = Path(__file__).parent
 def list_sweep_commands(name: str) -> dict[str, list[str]]:
     """Return the arguments of Python for ddjax and for the script; `OUTPUT` stands for a new folder."""
     file, flags, values, fixed = SWEEPS[name]
-    sweep = ["-m", "ddjax", "sweep", "--models=linear", "--sweep_dir=OUTPUT", *fixed.split()]
+    sweep = ["-m", "ddjax", "sweep", "--models=linear", "--output_dir=OUTPUT", *fixed.split()]
     sweep += [f"--{flag}={value}" for flag, value in zip(flags, values, strict=True)]
     return {"ddjax": sweep, "script": [str(FOLDER / file), *values]} if file else {"ddjax": sweep}
 

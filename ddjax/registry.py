@@ -27,7 +27,7 @@ _NO_DEFAULT = inspect.Parameter.empty
 # Flags and keywords that are no settings of a run, and columns of the tables in which a setting gets a column, too.
 _RESERVED = re.compile(
     "help|helpfull|helpshort|h|flagfile|callbacks|verbose|parameter_mixer"
-    "|seeds|zip|exclude|sweep_dir|shard|scheduler|select|select_per|select_megabytes|trials|trial_seeds"
+    "|seeds|zip|exclude|shard|scheduler|select|select_per|select_megabytes|trials|trial_seeds"
     "|points|window|endpoints|megabytes_per_day|days|steps"
     "|cell|status|reason|round|curve|x|time|place|lost|done|failed|diverged|validation|megabytes|worst_device"
     "|disagreement|loss|distillation_loss|device_steps|rounds_per_second"

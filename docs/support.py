@@ -24,7 +24,7 @@ COLUMNS = {
     "compression": {"compressor": "uint8"},
     "partial participation": {"participation": 0.5},
     "lost messages": {"message_loss": 0.1},
-    "attacks": {"liars": "flip:0.25"},
+    "attacks": {"byzantine": "flip:0.25"},
     "robust aggregation": {"mixing": "median"},
     "DP-SGD": {"epsilon": 8.0},
     "simulated time": {"clock": "lan"},

@@ -47,7 +47,7 @@ def test_every_mixer_passes(name):
 
 # Values with which more of an algorithm runs than with the defaults of the settings.
 VALUES = {
-    "reference_batch_size": 5, "message_fraction": 0.5, "client_fraction": 0.5, "divergence_threshold": 0.1,
+    "reference_batch_size": 5, "message_fraction": 0.5, "participation": 0.5, "divergence_threshold": 0.1,
     "check_every": 2, "distillation_weight": 1.0, "proximal_weight": 0.5, "server_step_size": 0.8,
     "schedule_by_age": True, "balancing": "hedge", "ridge": 0.1, "learning_rate": 0.1, "distillation_epochs": 2,
     "homogenize_after": 2, "detector": "energy_roc", "warmup_steps": 2, "push_period": 2, "message_delay": 2,

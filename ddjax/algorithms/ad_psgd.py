@@ -205,7 +205,7 @@ ALGORITHMS.add(
         "ad_psgd",
         ad_psgd,
         uses=(*TRAINING, *OVER_LINKS),
-        refuses=events.REFUSED | {"liars": "a pairwise average cannot resist an attack"},
+        refuses=events.REFUSED | {"byzantine": "a pairwise average cannot resist an attack"},
         offers="parameters",
         traits={"asynchronous"},
         family="asynchronous",

@@ -198,7 +198,7 @@ ALGORITHMS.add(
         weights=lambda mixer, settings: "row",
         refuses=events.REFUSED
         | {
-            "liars": "an attack needs all devices to send on the same examples",
+            "byzantine": "an attack needs all devices to send on the same examples",
             "audit": "its attacker does not model devices that send at different times",
         },
         defaults={"mixing_product": "gather"},

@@ -447,7 +447,7 @@ def clients_per_round(population: Population, fraction: float) -> int:
     Raise `InputError` if `fraction` is outside (0, 1].
     """
     if not 0 < fraction <= 1:
-        raise InputError(f"client_fraction must lie in (0, 1], got {fraction:g}")
+        raise InputError(f"the fraction of clients must lie in (0, 1], got {fraction:g}")
     return count_from_fraction(fraction, population.size)
 
 
@@ -523,7 +523,7 @@ def make_server_predict(group: Group, size: int) -> Callable:
     return predict
 
 
-CLIENT_SETTINGS = {"fraction": "client_fraction", "compressor": "compressor"}
+CLIENT_SETTINGS = {"fraction": "participation", "compressor": "compressor"}
 # Entries of algorithms in which devices send parameters to a server.
 WITH_CLIENTS = partial(AlgorithmEntry, uses=SAMPLING, sends="parameters", family="parameters through a server")
 # Entries of users' algorithms that `build_fedavg` makes.

@@ -72,7 +72,7 @@ def feddyn(population: Population, *, fraction: float = 1.0, proximal_weight: fl
     return build_fedavg(population, "feddyn", variant, fraction=fraction)
 
 
-_SETTINGS = {"fraction": "client_fraction", "proximal_weight": "proximal_weight"}
+_SETTINGS = {"fraction": "participation", "proximal_weight": "proximal_weight"}
 ALGORITHMS.add(
     WITH_CLIENTS(
         "feddyn",

@@ -111,7 +111,7 @@ ALGORITHMS.add(
         "ifca",
         ifca,
         (Argument("CLUSTERS", integer_in_range(2, 1000), optional=True),),
-        settings={"fraction": "client_fraction"},
+        settings={"fraction": "participation"},
         uses=tuple(name for name in SAMPLING if name != "mixing"),
         contents={"report": "the number of a model", "shared arrays": "the other models"},
         title="IFCA",

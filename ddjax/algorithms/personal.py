@@ -77,7 +77,7 @@ def build_personalized(
     size = population.size
     num_clients = clients_per_round(population, fraction)
     if mixer and fraction != 1:
-        raise InputError("client_fraction is only for a server; with a mixer, all devices take part in every round")
+        raise InputError("a fraction of clients is only for a server; with a mixer, all devices take part")
 
     def init(key: jax.Array, problem: Problem) -> State:
         devices = population.init(key, common=True)

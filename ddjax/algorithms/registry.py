@@ -22,7 +22,7 @@ TRAINING = (
     "activation",
     "micro_batch",
     "temperature",
-    "prior_adjustment",
+    "logit_adjustment",
     "weights",
     "weight_decay",
     "augment",
@@ -34,14 +34,14 @@ TRAINING = (
     "frozen",
 )
 SENDING = (*TRAINING, *FAULTS)
-MIXING = ("mixing", "compressor", "liars")
-ATTACKABLE = (*SENDING, "liars")  # for algorithms that aggregate messages without a mixer
+MIXING = ("mixing", "compressor", "byzantine")
+ATTACKABLE = (*SENDING, "byzantine")  # for algorithms that aggregate messages without a mixer
 WITH_SERVER = (*ATTACKABLE, "mixing")  # with a server that can use a robust aggregation rule in place of the mean
 # With a server that draws devices by `fedavg.draw_clients`.
 SAMPLING = (*WITH_SERVER, "client_selection", "deadline", "over_selection")
 # The settings of each feature in `fedavg.ServerOptions`.
 _SERVER_FEATURES = (
-    ("client_fraction",),
+    ("participation",),
     ("compressor",),
     ("server_optimizer", "server_learning_rate", "server_epsilon"),
     ("update_clipping_norm", "client_epsilon"),
@@ -171,8 +171,14 @@ class AlgorithmEntry(ConfiguredEntry):
     def supplied(self) -> tuple[str, ...]:
         """Names of the settings that reach `build_fedavg` directly, because the entry does not list them."""
         features = _SERVER_FEATURES if "variant" in self.traits else ()
-        listed = {*self.taken, *self.uses, *self.refuses}
+        # In `uses`, the participation stands for devices that drop out, which a server's sampling replaces.
+        listed = {*self.taken, *self.refuses} | ({*self.uses} - {"participation"})
         return tuple(name for names in features if listed.isdisjoint(names) for name in names)
+
+    @property
+    def samples_clients(self) -> bool:
+        """Whether the algorithm itself draws the devices of a round, according to the setting `participation`."""
+        return "participation" in (*self.taken, *self.supplied)
 
     @property
     def averages(self) -> bool:

@@ -207,8 +207,7 @@ def sweep(
         of `Callback` is instantiated for each run. An instance gets the events of all runs, and is closed at the end.
         An exception in a callback fails only that run. A resumed run reports its last evaluation again.
       verbose: whether to print which runs the sweep will make, and to show a progress bar.
-      **settings: the settings; `flagfile` reads more settings from a flag file. `output_dir` is another name for
-        `sweep_dir`.
+      **settings: the settings; `flagfile` reads more settings from a flag file.
 
     Returns:
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric. If
@@ -233,24 +232,22 @@ def sweep(
 
     _refuse_positional("sweep", positional)
     keywords: dict[str, Any] = dict(settings)
-    folders = {as_url(x) or Path(x) for name in ("output_dir", "sweep_dir") if (x := keywords.pop(name, None))}
-    if len(folders) > 1:
-        raise InputError("output_dir and sweep_dir are the same setting; give only one")
+    given_folder = keywords.pop("output_dir", None)
     with (
         _save_on_signals("ddjax.sweep", verbose),
         errors_in_keywords(keywords),
         tempfile.TemporaryDirectory(prefix="ddjax-") as temporary,
         contextlib.closing(SweepCallbacks(callbacks)) as make_callbacks,
     ):
-        keywords["sweep_dir"] = next(iter(folders), Path(temporary, "sweep"))
+        keywords["output_dir"] = given_folder or Path(temporary, "sweep")
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True), {})
-        if not folders:
+        if not given_folder:
             _refuse_without_folder(request)
         if callbacks and request.values["scheduler"]:
             raise InputError("workers of a scheduler cannot call callbacks; use shard or tensorboard instead")
-        options: Any = {"is_temporary": not folders, "make_callbacks": make_callbacks if callbacks else None}
+        options: Any = {"is_temporary": not given_folder, "make_callbacks": make_callbacks if callbacks else None}
         with open_sweep(request, _Reporter(verbose), **options) as (request, context):
-            folder = Path(request.values["sweep_dir"]).expanduser()
+            folder = Path(request.values["output_dir"]).expanduser()
             try:
                 run_sweep(request, context)
             except KeyboardInterrupt as interrupt:
@@ -265,7 +262,7 @@ def sweep(
                     return pd.DataFrame()
                 results = pd.read_parquet(folder / "results.parquet")
                 record = read_record(read_plan(folder))
-            is_permanent = folders and not context.mirror.url
+            is_permanent = given_folder and not context.mirror.url
             return attach_record(results, record._replace(folder=str(folder.resolve()) if is_permanent else ""))
 
 

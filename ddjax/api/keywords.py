@@ -82,7 +82,6 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     schedule_by_age: Switches
     push_period: Integers
     message_delay: Integers
-    client_fraction: Numbers
     proximal_weight: Numbers
     head_steps: Integers
     head: Texts | Sequence[str]
@@ -190,7 +189,6 @@ class SweepKeywords(_Keywords[_Axis[int | Formula], _Axis[float | Formula], _Axi
     grid: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]] | None
     zip: str | Sequence[Any] | None
     exclude: str | Sequence[Any] | None
-    sweep_dir: Text | None
     shard: str | None
     scheduler: str | None
     select: str | None

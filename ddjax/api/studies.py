@@ -54,7 +54,7 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
     if twice := sorted(implied.keys() & settings.keys()):
         remedy = ", or declare the loss with finite_sum=True" if twice[0] == "batch_size" else ""
         raise InputError(f"loss determines {twice[0]}; leave {twice[0]} out{remedy}")
-    folder = settings.get("output_dir") or settings.pop("sweep_dir", None)
+    folder = settings.get("output_dir")
     saving = _save_on_signals("ddjax.convergence", verbose)
     with saving, errors_in_keywords(settings), tempfile.TemporaryDirectory(prefix="ddjax-") as temporary:
         include_named_files(settings)  # they may add settings
@@ -62,7 +62,7 @@ def convergence(*, loss: DeviceLoss | None = None, verbose: bool = True, **setti
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True, fields=study_fields), {})
         if not folder:
             _refuse_without_folder(request)
-        with open_sweep(request, _Reporter(verbose, "ddjax.convergence"), "output_dir") as (request, context):
+        with open_sweep(request, _Reporter(verbose, "ddjax.convergence")) as (request, context):
             path = Path(request.values["output_dir"]).expanduser()
             request = prepare_study(request, path, context.reporter)
             curves, summary, _ = execute_study(request, path, context)

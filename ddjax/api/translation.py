@@ -21,7 +21,7 @@ from ddjax.experiments.options.parameters import (
     setting_fields,
 )
 from ddjax.experiments.options.request import GivenSettings
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.options.settings import Settings, list_derived_fields
 from ddjax.registry import as_spec, bound_objects
 from ddjax.studies.settings import StudySettings
 from ddjax.sweeps.plan import LISTED, SweepSettings, sweep_fields
@@ -87,7 +87,7 @@ def read_keywords(
       InputError: a keyword is unknown, or its value has the wrong type.
     """
     keywords = {name: value for name, value in keywords.items() if value is not None}
-    for name in ("split_options", "_conventions"):  # as in `dataclasses.asdict(settings)`
+    for name in list_derived_fields(Settings):  # as in `dataclasses.asdict(settings)`
         keywords.pop(name, None)
     include_named_files(keywords)  # first, because they may add settings
     accepted, listed = (fields(), LISTED) if sweeping else (setting_fields(Settings), ())

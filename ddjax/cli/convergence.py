@@ -60,7 +60,7 @@ def run_study(command_line: CommandLine) -> int:
         stack.enter_context(observe_waits(WaitDisplay()))
         if not settings.output_dir and command_line.values["shard"] != "0/1":
             raise InputError("--shard needs an --output_dir that all shards share")
-        command_line, context = stack.enter_context(open_sweep(command_line, console, "output_dir"))
+        command_line, context = stack.enter_context(open_sweep(command_line, console))
         folder = Path(os.path.expanduser(command_line.values["output_dir"]))
         if not settings.output_dir:
             lock = FolderLock("", f"runs/convergence-{datetime.datetime.now():%Y%m%d-%H%M%S}")

@@ -15,7 +15,7 @@ from ddjax.cli.help_texts import full_help, help_on, main_help
 from ddjax.commands import command_invocation, quote
 from ddjax.errors import DivergedError, InputError, explain_long_path
 from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, USUAL_ELSEWHERE, Field, Sweep
+from ddjax.experiments.options.fields import FLAG_NAMES, USUAL_ELSEWHERE, Field, Sweep
 from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
 from ddjax.experiments.options.formulas import mentions_devices
 from ddjax.experiments.options.grids import collect_grids, list_assignments
@@ -45,7 +45,7 @@ def _reword_flag_error(message: str, fields: Mapping[str, Field]) -> str:
         (r"\('Non-boolean argument.*", "must be true or false"),
         ("Unknown command line flag 'label'.*", 'a label belongs in a grid, as in --grid="algorithm=dsgd label=Ours"'),
         (r"Unknown command line flag '(seeds|grid)'.*", rf"--\1 is a flag of {command_invocation('sweep')}"),
-        *(_SWEEP_HINTS if "sweep_dir" in fields else ()),
+        *(_SWEEP_HINTS if "grid" in fields else ()),
     ):
         message = re.sub(pattern, replacement, message)
     return message
@@ -89,13 +89,6 @@ def _overridden_arguments(definitions: flags.FlagValues, arguments: Sequence[str
     ]
 
 
-def _check_single_folder(name: str, arguments: Sequence[str]) -> None:
-    """Raise `InputError` if the flag `name` and its alias `output_dir` disagree; either may override a flag file."""
-    assigned = dict(list_assignments(arguments))
-    if len({assigned[flag] for flag in (name, "output_dir") if flag in assigned}) > 1:
-        raise InputError(f"--{name} and --output_dir name different folders; give only one of them")
-
-
 class _NumberOrFormula(flags.ArgumentParser):
     """Parses a number as absl does, and passes on a formula in `N`."""
 
@@ -137,9 +130,6 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
             )
         else:
             define[field.kind](name, default, field.help, flag_values=definitions)
-    for name in (name for name, field in fields.items() if field.is_output_dir):
-        _check_single_folder(name, argv[1:])
-        flags.DEFINE_alias("output_dir", name, flag_values=definitions)
     expanded = _expand_switches(expand_flag_files(argv[1:]), fields)
     try:
         arguments = definitions([*argv[:1], *expanded])[1:]
@@ -282,7 +272,7 @@ def _print_error(script: str, message: object, code: int) -> int:
         if os.name == "nt" and isinstance(message, PermissionError):
             reason += "; close it if another program has it open"
         message = f"{message.filename!r}: {reason}" if message.filename else reason
-    text = re.sub(r"(?<=--)\w+", lambda flag: ESTABLISHED_NAMES.get(flag[0], flag[0]), str(message))
+    text = re.sub(r"(?<=--)\w+", lambda flag: FLAG_NAMES.get(flag[0], flag[0]), str(message))
     print(f"{script}: {one_line(text)}", file=sys.stderr)
     return code
 

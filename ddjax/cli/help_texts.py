@@ -86,9 +86,7 @@ def help_on(topic: str, fields: Mapping[str, Field]) -> str:
     members = [
         field
         for field in fields.values()
-        if field.name == stored_name(topic.lower())
-        or (field.is_output_dir and topic == "output_dir")
-        or (words and words <= _title_keywords(_section_title(field)))
+        if field.name == stored_name(topic.lower()) or (words and words <= _title_keywords(_section_title(field)))
     ]
     if not members:
         raise unknown_name_error(
@@ -125,7 +123,4 @@ def _by_section(fields: Iterable[Field]) -> str:
                 textwrap.fill(text, 100, initial_indent=indent, subsequent_indent=indent),
             ]
         )
-        if field.flag != field.name:
-            former = f"Earlier name of --{field.flag}; config.json and tables use it.{_format_default(field)}"
-            sections[field.section] += [f"  --{field.name}", indent + former]
     return "\n\n".join("\n".join(lines) for lines in sections.values())

@@ -1,8 +1,8 @@
 """Report on sweeps or runs: a self-contained HTML page, and the same figures and tables as files for papers.
 
-    ddjax report SWEEP_DIR... --output=FOLDER
+    ddjax report SWEEP_DIR... --output_dir=FOLDER
 
-The command writes into --output: report.html, which is self-contained and works offline, each figure as PDF and PNG,
+The command writes into --output_dir: report.html, which works offline, each figure as PDF and PNG,
 and each table as LaTeX. The main table, table.tex, also comes as Markdown and CSV.
 
 Below, x is the setting on the x axis. A *curve* is one combination of values of the settings that vary, apart from x
@@ -36,11 +36,9 @@ _report = partial(setting, section="Report")
 class ReportSettings:
     """Settings of a report."""
 
-    output: str = _report(
+    output_dir: str = _report(
         "",
-        "Folder for the report (also --output_dir), which must be new or hold an earlier report; default "
-        "SWEEP_DIR/report.",
-        is_output_dir=True,
+        "Folder for the report, which must be new or hold an earlier report; default SWEEP_DIR/report.",
         is_main=True,
     )
     target_accuracy: str = _report(
@@ -86,13 +84,13 @@ def run_report(command_line: CommandLine) -> None:
     """Write a report on the sweeps in the folders that the command line names."""
     settings = command_line.take(ReportSettings)
     arguments = command_line.arguments
-    if not arguments or (len(arguments) > 1 and not settings.output):
+    if not arguments or (len(arguments) > 1 and not settings.output_dir):
         raise InputError(
-            "name the folder of a sweep, or several folders and --output: "
-            f"{command_invocation('report')} SWEEP_DIR... --output=FOLDER"
+            "name the folder of a sweep, or several folders and --output_dir: "
+            f"{command_invocation('report')} SWEEP_DIR... --output_dir=FOLDER"
         )
     folder = Path(arguments[0]).parent if Path(arguments[0]).is_file() else arguments[0].rstrip("/")
-    output = settings.output or f"{folder}/report"
+    output = settings.output_dir or f"{folder}/report"
     goals = Settings(target_accuracy=settings.target_accuracy).target_accuracies()
     options = {
         name: value for name in ("rows", "columns", "metric", "spread", "width") if (value := getattr(settings, name))

@@ -32,7 +32,7 @@ from ddjax.experiments.formatting.units import (
     format_number,
     format_simulated_time,
 )
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, Role
+from ddjax.experiments.options.fields import FLAG_NAMES, Role
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.resolution import (
@@ -113,9 +113,9 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield f"  clock      {_describe_clock(experiment)}"
     for line in fault_lines(experiment):
         yield (f"  {line}")
-    if settings.liars:
+    if settings.byzantine:
         count = f"{count_byzantine_devices(settings):,} of {settings.devices:,} devices"
-        yield (f"  byzantine  {settings.liars}, by {count}; scores are those of the honest devices")
+        yield (f"  byzantine  {settings.byzantine}, by {count}; scores are those of the honest devices")
     for line in message_lines(experiment, _reference_batch(experiment)):
         yield (f"  {line}")
     as_run = dataclasses.replace(settings, partition=experiment.facts["examples"]["partition"])
@@ -124,7 +124,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         unused.remove("reference_dataset")
         yield f"  note       {IGNORED_NO_REFERENCE}"
     if unused:
-        yield (f"  not used:  {', '.join(f'--{ESTABLISHED_NAMES.get(name, name)}' for name in unused)}")
+        yield (f"  not used:  {', '.join(f'--{FLAG_NAMES.get(name, name)}' for name in unused)}")
 
 
 def describe_default_rate(experiment: Experiment) -> list[str]:
@@ -197,7 +197,7 @@ def _describe_algorithm(experiment: Experiment) -> str:
     """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
     entry, settings, used = experiment.resolved
     fields = setting_fields(settings)
-    elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "client_fraction", "proxy", "head", "reference_known"}
+    elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "proxy", "head", "reference_known"}
     elsewhere.add("choco_step_size")
     return ", ".join(
         f"{fields[name].name} {value}"

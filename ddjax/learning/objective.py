@@ -46,7 +46,7 @@ class DeviceObjective:
     distillation_weight: Any
     divergence: losses.Divergence
     temperature: Any
-    prior_adjustment: float
+    logit_adjustment: float
     micro_batch: int
     protected: bool
 
@@ -169,7 +169,7 @@ class DeviceObjective:
         """Make the function `(outputs, y) → [B]` that gives each private example's loss, with logit adjustment."""
         if self.model.has_joint_loss:
             return partial(self.model.loss, mask=self.model.loss.make_mask(batch[2]))
-        if not self.prior_adjustment:
+        if not self.logit_adjustment:
             return self.compute_example_losses
         if len(batch) < 4:
             raise ValueError("a learner with logit adjustment needs the class frequencies of its device")
@@ -177,7 +177,7 @@ class DeviceObjective:
         least: Any = MIN_CLASS_FREQUENCY
         if distills and self.divergence not in (losses.kl, losses.cross_entropy):
             least = jnp.where(self.distillation_weight > 0, _MIN_RELATIVE_FREQUENCY / len(frequencies), least)
-        shift = self.prior_adjustment * jnp.log(jnp.maximum(frequencies, least))
+        shift = self.logit_adjustment * jnp.log(jnp.maximum(frequencies, least))
         return lambda out, y: self.compute_example_losses(out + shift, y)
 
     def _make_private_loss(

@@ -27,7 +27,7 @@ class HonestStatistics(NamedTuple):
       std: their coordinate-wise standard deviation.
       round: `[]` number of earlier rounds in which messages were sent.
       senders: number of devices that send a message, honest or not.
-      liars: `[]` number of Byzantine devices among the senders.
+      byzantine: `[]` number of Byzantine devices among the senders.
       value: what the Byzantine device would send if it were honest.
       start: the server's parameters from which the Byzantine device started its local training; `None` unless the
         messages are locally trained versions of the server's parameters.
@@ -37,7 +37,7 @@ class HonestStatistics(NamedTuple):
     std: jax.Array
     round: jax.Array
     senders: int = 1
-    liars: Any = 0
+    byzantine: Any = 0
     value: Any = None
     start: Any = None
 
@@ -46,7 +46,7 @@ class PerReceiverAttack(NamedTuple):
     """Attack that sends a different value to each receiver, and therefore cannot target a server.
 
     Attributes:
-      tell: `(x [N, …], liars [N], W) → [N, …]`, the value that each device receives from all its Byzantine neighbours;
+      tell: `(x [N, …], byzantine [N], W) → [N, …]`, what each device receives from all its Byzantine neighbours;
         `x` contains the true values of the devices.
     """
 
@@ -114,7 +114,7 @@ def little_is_enough_attack(share: float) -> Attack:
     """
 
     def attack(key: jax.Array, honest: HonestStatistics) -> jax.Array:
-        honest_count = jnp.maximum(honest.senders - honest.liars, 1)
+        honest_count = jnp.maximum(honest.senders - honest.byzantine, 1)
         # The bounds keep `z` finite if the Byzantine devices are a majority, or if there are at most two senders.
         num_below = jnp.clip(honest.senders - (honest.senders // 2 + 1), 0.5, honest_count - 0.5)
         return honest.mean - ndtri(num_below / honest_count) * honest.std
@@ -138,8 +138,8 @@ def dissensus_attack(share: float, epsilon: float = 1.5) -> Attack:
     its value. The authors' code uses `ε = 1.5`.
     """
 
-    def tell(x: jax.Array, liars: jax.Array, matrix: MixingMatrix) -> jax.Array:
-        honest = (~liars).astype(x.dtype)
+    def tell(x: jax.Array, byzantine: jax.Array, matrix: MixingMatrix) -> jax.Array:
+        honest = (~byzantine).astype(x.dtype)
         weight = matrix.product_with(1 - honest)
         pull = matrix.product_with(expand_like(honest, x) * x) - expand_like(matrix.product_with(honest), x) * x
         return x - epsilon * pull / expand_like(jnp.where(weight > 0, weight, jnp.inf), x)
@@ -197,9 +197,9 @@ def adapt_to_soft_decisions(lie: Attack, certain: bool) -> Attack:
 
 
 def apply_attack(
-    lie: Attack, liars: jax.Array, key: jax.Array, x: PyTree, round: jax.Array, starts: PyTree = None
+    lie: Attack, byzantine: jax.Array, key: jax.Array, x: PyTree, round: jax.Array, starts: PyTree = None
 ) -> PyTree:
-    """Apply the attack `lie` to the messages `x` `[m, …]`; the mask `liars` `[m]` marks the Byzantine senders.
+    """Apply the attack `lie` to the messages `x` `[m, …]`; the mask `byzantine` `[m]` marks the Byzantine senders.
 
     The attack is given the mean and standard deviation of the honest senders' values. If no sender is honest, these
     statistics are computed from the Byzantine devices' own values. If the messages are locally trained parameters,
@@ -212,8 +212,8 @@ def apply_attack(
         raise InputError(
             "this attack sends each neighbour a different value, so it needs devices that mix with neighbours"
         )
-    keys = jax.random.split(key, len(liars))
-    honest = ~liars | liars.all()
+    keys = jax.random.split(key, len(byzantine))
+    honest = ~byzantine | byzantine.all()
 
     def corrupt(leaf: jax.Array, start: jax.Array | None = None) -> jax.Array:
         def mean(values: jax.Array) -> jax.Array:
@@ -221,11 +221,11 @@ def apply_attack(
 
         center = mean(leaf)
         deviation = call_with_safe_roots(jnp.sqrt, mean((leaf - center) ** 2))
-        honest_values = HonestStatistics(center, deviation, round, len(liars), liars.sum())
+        honest_values = HonestStatistics(center, deviation, round, len(byzantine), byzantine.sum())
         attack_messages = jax.vmap(
             lambda key, value, start: lie(key, honest_values._replace(value=value, start=start))
         )(keys, leaf, start)
-        return jnp.where(expand_like(liars, leaf), attack_messages, leaf)
+        return jnp.where(expand_like(byzantine, leaf), attack_messages, leaf)
 
     if starts is None:
         return jax.tree.map(corrupt, x)
@@ -260,7 +260,7 @@ def _mix_per_receiver(
     return results, jax.tree.map(lambda count: count[0], messages)
 
 
-def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
+def with_byzantine(inner: Mixer, lie: Attack, byzantine: jax.Array) -> Mixer:
     """Wrap a mixer so that some of the devices are Byzantine.
 
     As is usual in the literature, Byzantine devices are omniscient: they know what the honest devices send. They ignore
@@ -269,13 +269,13 @@ def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
     Args:
       inner: mixer that is attacked.
       lie: the attack, `(key, honest) → value` or a `PerReceiverAttack`; see `AttackEntry`.
-      liars: `[N]` bool, the Byzantine devices. To exclude them from evaluation, put the mask `~liars` under the name
+      byzantine: `[N]` bool, the attackers. To exclude them from evaluation, put the mask `~byzantine` under the name
         `scored` in `Algorithm.extras`.
 
     Examples:
-      >>> liars = jnp.array([False, True, False, False])
+      >>> byzantine = jnp.array([False, True, False, False])
       >>> attack = ddjax.mixing.byzantine.constant_attack(0.25)
-      >>> mixer = ddjax.mixing.byzantine.with_byzantine(ddjax.weighted_average(), attack, liars)
+      >>> mixer = ddjax.mixing.byzantine.with_byzantine(ddjax.weighted_average(), attack, byzantine)
       >>> mixed, state, sent = mixer.mix(key, x, mixer.init(x, 1), network)
       >>> print(3 * mixed[:, 0])  # device 1 has a 3, but sends a 1
       [1. 9. 1. 0.]
@@ -289,17 +289,19 @@ def with_byzantine(inner: Mixer, lie: Attack, liars: jax.Array) -> Mixer:
         rest, round = state.rest
         attack_key, mix_key = jax.random.split(key)
         if isinstance(lie, PerReceiverAttack):
-            mixed, messages = _mix_per_receiver(inner, lie, liars, mix_key, x, state._replace(rest=rest), network)
+            mixed, messages = _mix_per_receiver(inner, lie, byzantine, mix_key, x, state._replace(rest=rest), network)
         else:
-            sent = apply_attack(lie, liars, attack_key, x, round)
+            sent = apply_attack(lie, byzantine, attack_key, x, round)
             mixed, state, messages = inner.mix(mix_key, sent, state._replace(rest=rest), network)
             rest = state.rest
-        return select_devices(liars, x, mixed), state._replace(rest=(rest, round + 1)), messages
+        return select_devices(byzantine, x, mixed), state._replace(rest=(rest, round + 1)), messages
 
     def among(members: np.ndarray) -> Mixer:
-        return with_byzantine(inner.among(members) if inner.among else inner, lie, liars[members])
+        return with_byzantine(inner.among(members) if inner.among else inner, lie, byzantine[members])
 
-    return declare_layer(inner._replace(init=init, mix=mix, among=among), "attack", with_byzantine, inner, lie, liars)
+    return declare_layer(
+        inner._replace(init=init, mix=mix, among=among), "attack", with_byzantine, inner, lie, byzantine
+    )
 
 
 ATTACKS.add(AttackEntry("flip", flip_attack, certain=True))

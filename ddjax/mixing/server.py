@@ -97,7 +97,9 @@ def server_mean(x: jax.Array, reached: jax.Array | None) -> jax.Array:
     return jnp.where(expand_like(reached, x), x, 0).sum(0) / jnp.maximum(reached.sum(), 1)
 
 
-def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Callable | None) -> Callable[..., PyTree]:
+def make_server_receiver(
+    lie: Attack | None, byzantine: jax.Array | None, rule: Callable | None
+) -> Callable[..., PyTree]:
     """Make the function that applies an attack and a robust aggregation rule to the messages that a server receives.
 
     The function is stored as `Population.heard`, and has the signature
@@ -108,11 +110,11 @@ def make_server_receiver(lie: Attack | None, liars: jax.Array | None, rule: Call
 
     Args:
       lie: the attack, as in `byzantine.AttackEntry`.
-      liars: `[N]` bool, the Byzantine devices. If `liars` or `lie` is `None`, all devices are honest.
+      byzantine: `[N]` bool, the Byzantine devices. If `byzantine` or `lie` is `None`, all devices are honest.
       rule: robust aggregation rule, with the signature that `inboxes.mixer_from_rule` describes. Every message is
         replaced by the rule's result, so that the server's average equals this result. `None` for no rule.
     """
-    return _Receiver(lie, liars, rule)
+    return _Receiver(lie, byzantine, rule)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

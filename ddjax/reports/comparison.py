@@ -369,7 +369,7 @@ def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
         shown = values != ""
         if name == "algorithm" and LABEL in names:
             shown &= ~label_names_algorithm(runs)
-        if name == "liars":
+        if name == "byzantine":
             shown |= ~shown.groupby(runs["algorithm"]).transform("any") | ("algorithm" not in names)
         parts.append(values.map(_title_values(runs, name)).where(shown, ""))
     return [", ".join(filter(None, texts)) or "default" for _, *texts in zip(runs.index, *parts, strict=True)]
@@ -422,7 +422,7 @@ def _split_by_setting(runs: pd.DataFrame, name: str, specs: Mapping[str, str]) -
         repeats = unused
         if name in _NEVER_REPEATED:
             repeats = unused & runs["algorithm"].map(functools.partial(is_immune, name=name, value=spec))
-        if name == "liars" and not is_in_force(name, spec):
+        if name == "byzantine" and not is_in_force(name, spec):
             repeats = unused
         members[value] = repeats | (ran == value)
         placed = placed | repeats

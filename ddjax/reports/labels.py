@@ -8,7 +8,7 @@ import pandas as pd
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_in_force
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
+from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title, value_title
@@ -31,7 +31,7 @@ def describe_absence(runs: pd.DataFrame, name: str) -> str:
 
 def setting_title(runs: pd.DataFrame, name: str, value: str) -> str:
     """Format a value for tables and figures, so that it cannot be mistaken for another one among the `runs`."""
-    if (name in PRIVACY and not is_in_force(name, value)) or (name in ("liars", "compressor") and not value):
+    if (name in PRIVACY and not is_in_force(name, value)) or (name in ("byzantine", "compressor") and not value):
         return describe_absence(runs, name)
     if name == "algorithm":
         return find_title(runs, value)
@@ -51,7 +51,7 @@ def short_title(runs: pd.DataFrame, name: str, value: str) -> str:
 
 def name_setting(name: str) -> str:
     """Return the words for a setting on an axis or in a heading, such as `learning rate`."""
-    return ESTABLISHED_NAMES.get(name, name).replace("_", " ")
+    return FLAG_NAMES.get(name, name).replace("_", " ")
 
 
 def describe_tick(runs: pd.DataFrame, x: str, tick: float) -> str:

@@ -10,7 +10,7 @@ import pandas as pd
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.network_figure import read_devices
 from ddjax.experiments.figures.panels import Panel, average_seeds, describe_spread
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES
+from ddjax.experiments.options.fields import FLAG_NAMES
 from ddjax.learning import TASKS
 from ddjax.phrases import format_count
 from ddjax.reports.curves import Curves
@@ -187,9 +187,9 @@ def _format_plot_call(
     results: ResultTable, curves: Curves, request: Request, x: str, y: str, where: Mapping[str, list[str]]
 ) -> str:
     measure = report_measures(results.metric, own_scores=results.own_scores)[y]
-    keywords: dict[str, Any] = {"x": ESTABLISHED_NAMES.get(x, x), "y": measure.column or HOST_TIME}
+    keywords: dict[str, Any] = {"x": FLAG_NAMES.get(x, x), "y": measure.column or HOST_TIME}
     if curves.hue != "algorithm":
-        keywords["hue"] = ESTABLISHED_NAMES.get(curves.hue, curves.hue)
+        keywords["hue"] = FLAG_NAMES.get(curves.hue, curves.hue)
     keywords |= {"where": _format_where({**request.where, **where}), "spread": request.spread}
     return _format_call("plot", results, keywords)
 
@@ -205,7 +205,7 @@ def _format_where(where: Mapping[str, list[str]]) -> dict[str, Any]:
     def read_number(text: str) -> Any:
         return int(text) if text.isdecimal() else text
 
-    lists = {ESTABLISHED_NAMES.get(name, name): [*map(read_number, texts)] for name, texts in where.items()}
+    lists = {FLAG_NAMES.get(name, name): [*map(read_number, texts)] for name, texts in where.items()}
     return {name: values[0] if len(values) == 1 else values for name, values in lists.items()}
 
 

@@ -11,7 +11,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.figures.line_figure import PaperFigure, draw_figure, draw_into
 from ddjax.experiments.figures.panels import check_spread
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, stored_name
+from ddjax.experiments.options.fields import FLAG_NAMES, stored_name
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.reports.curves import GAP, Curves, arrange_curves
 from ddjax.reports.labels import setting_title
@@ -153,7 +153,7 @@ def _find_axis(results: ResultTable, name: str) -> str:
     if (column := _resolve_cost(columns, name)) in (*columns, GAP):
         return column
     if stored_name(name) not in results.names:
-        varying = [ESTABLISHED_NAMES.get(flag, flag) for flag in results.levels]
+        varying = [FLAG_NAMES.get(flag, flag) for flag in results.levels]
         raise unknown_name_error("x", name, ["round", "traffic", "time", GAP, *varying])
     return stored_name(name)
 

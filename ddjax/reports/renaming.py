@@ -6,7 +6,7 @@ from typing import Any
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.figures.figure_style import check_mathtext, escape_mathtext
 from ddjax.experiments.figures.panels import Line, Markup, Panel
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES
+from ddjax.experiments.options.fields import FLAG_NAMES
 from ddjax.experiments.options.titles import legend_title
 from ddjax.reports.curves import Curves
 from ddjax.reports.labels import setting_title
@@ -58,7 +58,7 @@ class _Renamer:
         return self._rename(shown, role, *names)
 
     def _rename_value(self, shown: str, name: str, value: str) -> str:
-        flag = ESTABLISHED_NAMES.get(name, name)
+        flag = FLAG_NAMES.get(name, name)
         value = value.removesuffix(".0")
         text = self._rename(shown, f"{flag}={value}", value)
         symbol, equals, number = shown.partition(" = ")

@@ -11,7 +11,7 @@ import pandas as pd
 
 from ddjax.experiments.formatting.units import format_mean
 from ddjax.experiments.options.conditions import PRIVACY
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
+from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import legend_title
 from ddjax.models import MODELS
@@ -201,7 +201,7 @@ def _settings_table(sweep: ResultTable, curves: Curves) -> Table:
             for value, members in users.items()
         ]
         if texts:
-            rows.append((ESTABLISHED_NAMES.get(name, name), "; ".join(texts)))
+            rows.append((FLAG_NAMES.get(name, name), "; ".join(texts)))
     return Table(("setting", "value"), rows)
 
 

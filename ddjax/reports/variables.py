@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields, stored_name
+from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields, stored_name
 from ddjax.experiments.options.grids import LABEL, split_formulas
 from ddjax.experiments.options.settings import Settings
 from ddjax.reports.read import NUMBERS, ResultTable
@@ -27,7 +27,7 @@ def find_variable(results: ResultTable, name: Any, purpose: str) -> str:
         raise InputError(f"a {purpose} is given by its name, got {name!r}")
     name = LABEL if name == "label" and name not in results.names else name
     if stored_name(name) not in results.names:
-        varying = [ESTABLISHED_NAMES.get(flag, flag) for flag in results.names if results.cells[flag].nunique() > 1]
+        varying = [FLAG_NAMES.get(flag, flag) for flag in results.names if results.cells[flag].nunique() > 1]
         raise unknown_name_error(purpose, name, varying)
     return stored_name(name)
 

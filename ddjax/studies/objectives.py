@@ -109,7 +109,7 @@ def _explain_missing_objective(experiment: Experiment) -> str:
         return f"the devices of {settings.algorithm} have no common model"
     if default_weight_decay(settings.optimizer):
         return f"the weight decay of {settings.optimizer} is not the gradient of a penalty"
-    return "--logit_adjustment changes each device's loss" if settings.prior_adjustment else ""
+    return "--logit_adjustment changes each device's loss" if settings.logit_adjustment else ""
 
 
 def is_convex(model: str) -> bool:

@@ -247,8 +247,8 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     job = StudyJob(study, sweep.runs_at_once)
     try:
         code, store = course.execute(runs, folder, request, sweep, context, job=job)
-    except InputError as error:
-        raise InputError(str(error).replace("sweep_dir", "output_dir")) from None
+    except InputError:  # which must leave the folder as it is
+        raise
     except BaseException:
         # Another shard may be writing the complete tables, and a bucket may have more runs than its local copy.
         copied = {path.parent.name for path in folder.glob("cells/*/devices.json")}

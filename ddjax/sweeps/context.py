@@ -51,9 +51,9 @@ class Context(NamedTuple):
 
 @contextlib.contextmanager
 def open_sweep(
-    request: GivenSettings, reporter: Reporter, folder: str = "sweep_dir", **attributes: Any
+    request: GivenSettings, reporter: Reporter, **attributes: Any
 ) -> Iterator[tuple[GivenSettings, Context]]:
-    """Find this process's shard and, if the setting `folder` is a URL, mirror it while the `with` block runs.
+    """Find this process's shard and, if `output_dir` is a URL, mirror it while the `with` block runs.
 
     Yields:
       The request, in which that setting is a local path, and the context with the further `attributes`.
@@ -65,10 +65,10 @@ def open_sweep(
     shard = find_shard(settings.shard, threads, reporter.warn)
     if shard.total == 1 and jax.distributed.is_initialized() and jax.process_count() > 1:
         reporter.warn(f"each of the {jax.process_count()} processes executes all runs; --shard=auto divides them")
-    with open_mirror(request.values[folder], reporter.warn) as mirror:
+    with open_mirror(request.values["output_dir"], reporter.warn) as mirror:
         copies = []
         if mirror.url:
-            request = _replace_value(request, folder, mirror.local)
+            request = _replace_value(request, "output_dir", mirror.local)
             copies.append(Path(mirror.local))
             if settings.select:
                 copies.append(Path(f"{mirror.local}-trials"))

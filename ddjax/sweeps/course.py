@@ -65,16 +65,16 @@ from ddjax.sweeps.training_job import TrainingJob
 from ddjax.sweeps.worker import Job
 
 
-def resolve_sweep_folder(sweep_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:
-    """Return the folder of a sweep: `sweep_dir` or, if that is empty, `runs/sweep-<hash>`.
+def resolve_sweep_folder(output_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:
+    """Return the folder of a sweep: `output_dir` or, if that is empty, `runs/sweep-<hash>`.
 
     The hash covers the names of the runs and the text `selection`, which holds the options of hyperparameter tuning.
     """
     names = "".join(sorted(run.name for run in cells)) + selection
     try:
-        return Path(sweep_dir or f"runs/sweep-{hashlib.sha256(names.encode()).hexdigest()[:8]}").expanduser()
+        return Path(output_dir or f"runs/sweep-{hashlib.sha256(names.encode()).hexdigest()[:8]}").expanduser()
     except RuntimeError as error:
-        raise InputError(f"sweep_dir {sweep_dir!r}: {error}") from None
+        raise InputError(f"output_dir {output_dir!r}: {error}") from None
 
 
 def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tuple[Path, Path]:
@@ -82,7 +82,7 @@ def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tu
     options = f"{settings.select} {settings.select_per} {settings.trials} {settings.trial_seeds}"
     if settings.select_megabytes:  # the text is hashed, so that without this option it must stay as it is
         options += f" {settings.select_megabytes}"
-    path = resolve_sweep_folder(settings.sweep_dir, cells, options).resolve()
+    path = resolve_sweep_folder(settings.output_dir, cells, options).resolve()
     return path, path.with_name(f"{path.name}-trials")
 
 
@@ -94,7 +94,7 @@ def read_stored_runs(settings: SweepSettings, cells: Sequence[SweepRun]) -> list
 def _find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Path:
     if settings.select:
         return _selection_folders(settings, cells)[1]
-    return resolve_sweep_folder(settings.sweep_dir, cells)
+    return resolve_sweep_folder(settings.output_dir, cells)
 
 
 def check_runs(cells: Sequence[SweepRun]) -> None:
@@ -131,7 +131,7 @@ class _Planner:
     """
 
     def __init__(self, settings: SweepSettings):
-        folders = [_find_first_folder(settings, [])] if settings.sweep_dir else sorted(Path("runs").glob("sweep-*"))
+        folders = [_find_first_folder(settings, [])] if settings.output_dir else sorted(Path("runs").glob("sweep-*"))
         self.plans = {folder: read_plan(folder) for folder in folders}
         self._last: tuple[GivenSettings, list[SweepRun], list[str]] | None = None
 
@@ -179,14 +179,14 @@ class _Planner:
             f"{path} holds a sweep that ddjax of commit {legacy.FIRST} began. The command keeps its meaning from that "
             "version: --learning_rate is 0.05 by default, and fedmd stands for today's server_distillation.",
         )
-        return dataclasses.replace(settings, sweep_dir=str(path)), runs
+        return dataclasses.replace(settings, output_dir=str(path)), runs
 
     def _find_legacy_sweep(self, request: GivenSettings, settings: SweepSettings) -> Path | None:
         """Return the folder of the sweep that a request continues, if the earliest version of ddjax began it."""
         candidates = [stored for stored in self.plans.values() if stored.is_legacy]
         if settings.select or not candidates:  # that version had no --select
             return None
-        if settings.sweep_dir:
+        if settings.output_dir:
             return candidates[0].folder
         if resolve_sweep_folder("", self._plan(request)[0]).exists():
             return None
@@ -223,12 +223,12 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
     for note in describe_grids(command_line.grids, command_line.present - command_line.inherited):
         reporter.say(note)
     if command_line.values["tensorboard"]:
-        check_tensorboard(settings.sweep_dir)
+        check_tensorboard(settings.output_dir)
     _report_notes(runs, command_line, reporter)
     column = plan.selection_column(settings, runs)
     if column:
         return select(runs, column, command_line, settings, context).code
-    code, store = execute(runs, resolve_sweep_folder(settings.sweep_dir, runs), command_line, settings, context)
+    code, store = execute(runs, resolve_sweep_folder(settings.output_dir, runs), command_line, settings, context)
     if not store.count_waiting():
         reporter.show_results(store.path)
     return code

@@ -158,7 +158,7 @@ def _estimate_workload(experiment: Experiment, divisible: float, latency: float)
         parts = 1
     elif sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
         parts = min(parts, meshes.count_useful_cores(resolved, experiment.problem, lambda: population))
-    return Workload(divisible * resolved.settings.client_fraction, latency, parts)
+    return Workload(divisible * resolved.settings.sampled_fraction, latency, parts)
 
 
 def estimate_time_components(operations: float, rounds: int, peak: float) -> tuple[float, float]:

@@ -22,7 +22,6 @@ from ddjax.experiments.options.grids import (
     Grid,
     blaming,
     format_formulas,
-    is_excluded,
     split_formulas,
     split_values,
 )
@@ -72,11 +71,10 @@ class SweepSettings:
         (), "Flags whose lists are paired by position, as in devices,rounds; --grid is easier to edit."
     )
     exclude: tuple[str, ...] = _sweep((), "Runs to leave out, as in algorithm=dsgd,devices=1024; may be repeated.")
-    sweep_dir: str = _sweep(
+    output_dir: str = _sweep(
         "",
-        "Folder or URL of a new sweep, or of one to continue (also --output_dir); default runs/sweep-<hash>. "
+        "Folder or URL of a new sweep, or of one to continue; default runs/sweep-<hash>. "
         "Tuning runs go into a second folder, whose name ends in -trials.",
-        is_output_dir=True,
         is_main=True,
     )
     shard: str = _sweep(
@@ -331,12 +329,10 @@ def _list_claimed_settings(parts: Iterable[Mapping[str, Sequence[str]]]) -> set[
 
 
 def _merge_lists(shared: dict[str, list[str]], grid: Grid, fields: dict[str, Field]) -> dict[str, list[str]]:
-    """Return the lists of a grid, and the shared lists that it neither overrides nor rules out."""
+    """Return the lists of a grid, and the shared lists that it does not override."""
     if not grid.lists:
         return shared
-    replaced = {fields[name].excludes for name in grid.lists if is_excluded(name, shared, fields)}
-    lists = {name: texts for name, texts in shared.items() if name not in replaced}
-    lists |= {name: split_values(fields[name], texts) for name, texts in grid.lists.items()}
+    lists = shared | {name: split_values(fields[name], texts) for name, texts in grid.lists.items()}
     return {name: lists[name] for name in fields if name in lists}  # this order determines that of the runs
 
 

@@ -34,7 +34,7 @@ from ddjax.sweeps.plan import BUILTIN_LISTED, SweepRun, SweepSettings
 _limit = functools.partial(setting, section="Limits", minimum=0, positive=True)
 # Settings on which the costs of a round do not depend.
 _FREE = {name: field.default for name, field in BUILTIN_LISTED.items() if field.role is Role.HYPERPARAMETER}
-_FREE["prior_adjustment"] = 0.0
+_FREE["logit_adjustment"] = 0.0
 
 
 @dataclasses.dataclass(frozen=True)

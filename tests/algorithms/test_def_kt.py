@@ -72,4 +72,4 @@ def test_def_kt_counts_its_bytes_and_refuses_what_it_cannot_do():
     with pytest.raises(InputError, match="the same architecture"):
         ddjax.def_kt(make_learners(("linear", "mlp")))
     with pytest.raises(InputError, match="def_kt has its own loss"):
-        ddjax.def_kt(make_learners(prior_adjustment=1.0)).check(problem)
+        ddjax.def_kt(make_learners(logit_adjustment=1.0)).check(problem)

@@ -122,8 +122,8 @@ def test_fedprox_is_the_algorithm_box_in_numpy(problem):
 @pytest.mark.parametrize("rule", [None, np.median])
 def test_fedavg_with_liars_is_the_loop(rule, problem):
     """Two devices send the negative mean of what the honest ones among the drawn devices send."""
-    liars = np.isin(np.arange(DEVICES), [0, 4])
-    heard = make_server_receiver(ATTACKS["flip"].build(0.3), jnp.asarray(liars), rule and MIXERS["median"].rule())
+    byzantine = np.isin(np.arange(DEVICES), [0, 4])
+    heard = make_server_receiver(ATTACKS["flip"].build(0.3), jnp.asarray(byzantine), rule and MIXERS["median"].rule())
     population = dataclasses.replace(make_learners(local_steps=STEPS), heard=heard)
     state, states = rounds(ddjax.fedavg(population, fraction=0.5), problem, 5)
     step, sizes = step_on(problem), np.asarray(problem.private_counts)
@@ -135,9 +135,9 @@ def test_fedavg_with_liars_is_the_loop(rule, problem):
             for rows in batches:
                 theta = step(theta, rows)
             results.append(theta)
-        honest = np.mean([theta for theta, (n, _) in zip(results, clients, strict=True) if not liars[n]], 0)
-        sent = [-honest if liars[n] else theta for theta, (n, _) in zip(results, clients, strict=True)]
-        lies += sum(liars[n] for n, _ in clients)
+        honest = np.mean([theta for theta, (n, _) in zip(results, clients, strict=True) if not byzantine[n]], 0)
+        sent = [-honest if byzantine[n] else theta for theta, (n, _) in zip(results, clients, strict=True)]
+        lies += sum(byzantine[n] for n, _ in clients)
         share = np.array([sizes[n] for n, _ in clients])
         server = rule(sent, 0) if rule else np.tensordot(share / share.sum(), sent, 1)
     assert lies > 2

@@ -106,4 +106,4 @@ def test_what_idkd_cannot_do_with_is_refused():
     with pytest.raises(InputError, match="know the whole reference set"):
         make().check(small_problem(reference_known=0.5))
     with pytest.raises(InputError, match="idkd has its own loss"):
-        make(prior_adjustment=1.0).check(small_problem())
+        make(logit_adjustment=1.0).check(small_problem())

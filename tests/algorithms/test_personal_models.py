@@ -145,5 +145,5 @@ def test_what_these_refuse(problem):
     protected = make_learners(protected=True)
     with pytest.raises(InputError, match="epsilon does not hold for this algorithm"):
         ddjax.ditto(protected, proximal_weight=1.0).check(calibrate_dp_noise(problem, protected, rounds=1, epsilon=1.0))
-    with pytest.raises(InputError, match="client_fraction is only for a server"):
+    with pytest.raises(InputError, match="a fraction of clients is only for a server"):
         ddjax.ditto(make_learners(), ddjax.weighted_average(), fraction=0.5, proximal_weight=1.0)

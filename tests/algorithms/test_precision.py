@@ -45,8 +45,8 @@ CASES += [
 CASES += [
     {"algorithm": "distillation", "mixing": "adaptive", "consensus": "neighbors"},
     {"algorithm": "dsgd", "mixing_product": "dense", "message_delay": 1},
-    {"algorithm": "dsgd", "liars": "dissensus:0.25"},
-    {"algorithm": "fedavg", "mixing": "geometric_median", "liars": "collude:0.25"},
+    {"algorithm": "dsgd", "byzantine": "dissensus:0.25"},
+    {"algorithm": "fedavg", "mixing": "geometric_median", "byzantine": "collude:0.25"},
     {"algorithm": "fedavg", "epsilon": 8.0},
     {"algorithm": "choco", "compressor": "low_rank:1"},
 ]

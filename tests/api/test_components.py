@@ -134,7 +134,7 @@ def test_settings_take_the_keywords_of_train():
         flagfile="mine.flags", algorithm="fedavg", dataset=clients, models=from_args, logit_adjustment=np.float32(1),
         learning_rate=None, metrics=["f1_macro", "confusion"], output_dir=Path("a"), optimizer=optax.adam(0.1),
     )  # fmt: skip
-    assert (settings.devices, settings.partition, settings.rounds, settings.prior_adjustment) == (3, "natural", 7, 1)
+    assert (settings.devices, settings.partition, settings.rounds, settings.logit_adjustment) == (3, "natural", 7, 1)
     assert (settings.learning_rate, settings.metrics, settings.output_dir) == (0, "f1_macro+confusion", "a")
     assert build(settings).population.parameter_counts() == [5 * 3 + 4 * 4]
     assert Settings(dataset=(X, Y)) == Settings(dataset=(X.copy(), Y)) != Settings(dataset=(X, Y % 2))

@@ -148,7 +148,9 @@ def test_a_stored_study_says_what_has_changed(stored):
 @pytest.mark.second_tier("integration")
 def test_a_stored_sweep_keeps_ef21_with_all_devices_and_gains_partial_participation(stored):
     settings = {"dataset": "iris.csv", "target_column": "species", "models": "linear", "devices": 4, "rounds": 4}
-    results = ddjax.sweep(algorithm=["ef21", "fedavg"], participation=0.5, **settings, sweep_dir="sweep", verbose=False)
+    results = ddjax.sweep(
+        algorithm=["ef21", "fedavg"], participation=0.5, **settings, output_dir="sweep", verbose=False
+    )
     # The model has 15 parameters, of which Top-k sends two with their indices.
     expected = [4 * 60 + 4 * devices * (60 + 10) for devices in (2, 4)]
     assert sorted(results.query("algorithm == 'ef21' and round == 4").bytes_sent_total) == expected

@@ -24,7 +24,7 @@ def test_python_returns_the_table_of_the_command(capsys):
     results = ddjax.sweep(**SMALL, algorithm=["local", "dsgd"], learning_rate=np.array([0.05, 0.1]), seeds=2)
     assert (os.listdir(), *capsys.readouterr()) == ([], "", "")
     flags = [f"--{name}={value}" for name, value in SMALL.items() if name != "verbose"]
-    assert call(*flags, "--algorithm=local,dsgd", "--learning_rate=0.05,0.1", "--seeds=2", "--sweep_dir=command") == 0
+    assert call(*flags, "--algorithm=local,dsgd", "--learning_rate=0.05,0.1", "--seeds=2", "--output_dir=command") == 0
     pd.testing.assert_frame_equal(results, pd.read_parquet("command/results.parquet"), check_exact=True)
 
 

@@ -48,14 +48,16 @@ def numbers(run):
 def test_python_gives_the_numbers_and_the_files_of_the_command(capsys):
     run = ddjax.train(**SMALL, algorithm="dsgd", byzantine="flip:0.25", metrics=["f1_macro", "confusion"])
     assert (os.listdir(), capsys.readouterr().out, run.path) == ([], "", None)
-    flags = ["--algorithm=dsgd", "--liars=flip:0.25", "--metrics=f1_macro+confusion"]
+    flags = ["--algorithm=dsgd", "--byzantine=flip:0.25", "--metrics=f1_macro+confusion"]
     assert call(*FAST, *flags, "--output_dir=command") == 0
     stored, images = ddjax.load_run("command"), ddjax.load_dataset("digits").x_test
     pd.testing.assert_frame_equal(numbers(run), numbers(stored), check_exact=True)
     pd.testing.assert_frame_equal(run.predict(images, "each"), stored.predict(images, "each"), check_exact=True)
     assert run.summary.keys() == stored.summary.keys() == summary(Path("command")).keys()
     assert run.summary["f1_macro_mean"] == stored.summary["f1_macro_mean"]
-    ddjax.train(**SMALL, algorithm="dsgd", liars="flip:0.25", metrics="f1_macro+confusion", output_dir=Path("python"))
+    ddjax.train(
+        **SMALL, algorithm="dsgd", byzantine="flip:0.25", metrics="f1_macro+confusion", output_dir=Path("python")
+    )
     assert rows(Path("python")) == rows(Path("command"))
     assert sorted(os.listdir("python")) == sorted(os.listdir("command"))
 

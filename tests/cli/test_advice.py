@@ -13,7 +13,7 @@ from ddjax.sweeps import frontier, plan, recommendation
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
-TINY = ["--devices=4", "--models=linear", "--algorithm=dsgd", "--local_steps=1", "--prior_adjustment=0", "--steps=20"]
+TINY = ["--devices=4", "--models=linear", "--algorithm=dsgd", "--local_steps=1", "--logit_adjustment=0", "--steps=20"]
 
 
 def advise(*flags):
@@ -27,7 +27,7 @@ def test_the_best_within_the_limits_is_found_and_can_be_run(tmp_path, capsys, mo
     monkeypatch.setattr(frontier, "draw_panel", lambda panel: SimpleNamespace(files={}))
     out = tmp_path / "search"
     limits = ["--megabytes_per_day=0.01", "--days=1.5"]
-    assert advise(*limits, "--learning_rate=0.001,0.1", "--seeds=2", f"--sweep_dir={out}") == 0
+    assert advise(*limits, "--learning_rate=0.001,0.1", "--seeds=2", f"--output_dir={out}") == 0
     first, *_, answer, used, last = capsys.readouterr().out.splitlines()
     assert first == "assumed by default: --dataset=digits --topology=ring --clock=phones --partition=dirichlet"
     assert used == "The last algorithm used 0.0145 of the 0.015 MB allowed."
@@ -52,7 +52,7 @@ def test_the_best_within_the_limits_is_found_and_can_be_run(tmp_path, capsys, mo
     ],
 )
 def test_a_mistake_is_one_line(tmp_path, capsys, flags, message):
-    assert advise(*flags, f"--sweep_dir={tmp_path / 'search'}") == 2
+    assert advise(*flags, f"--output_dir={tmp_path / 'search'}") == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
     assert not (tmp_path / "search").exists()
@@ -95,10 +95,10 @@ def test_the_search_says_how_many_runs_it_makes(monkeypatch):
 
 def test_the_search_suits_the_task_and_the_algorithm():
     planned = cells("--flagfile=advice", "--dataset=synthetic_regression", "--devices=4", "--seeds=1")
-    adapted, metric = recommendation.adapt_to_task(planned, frozenset({"prior_adjustment"}))
+    adapted, metric = recommendation.adapt_to_task(planned, frozenset({"logit_adjustment"}))
     assert metric == "mse"
     assert {cell.settings.divergence for cell in adapted} == {"squared_euclidean"}
-    assert {cell.settings.prior_adjustment for cell in adapted} == {0, 1}  # given by the user, so it stays
+    assert {cell.settings.logit_adjustment for cell in adapted} == {0, 1}  # given by the user, so it stays
     assert {cell.settings.compressor for cell in adapted if cell.settings.algorithm == "choco"} == {""}
 
 

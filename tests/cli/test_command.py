@@ -9,13 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from ddjax import __version__, commands
-from ddjax.cli.advise import advice_fields
-from ddjax.cli.flags import parse_command_line
 from ddjax.cli.help_texts import MAIN
-from ddjax.cli.report import ReportSettings
-from ddjax.errors import InputError
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.sweeps.plan import sweep_fields
 from ddjax_command import main
 
 ROOT = Path(__file__).parents[2]
@@ -138,16 +132,3 @@ def test_the_flag_of_another_tool_gets_a_suggestion(call):
     code, _, errors = call("ddjax", "train", "--lr=0.1")
     assert code == 2
     assert "Did you mean --learning_rate?" in errors
-
-
-@pytest.mark.parametrize(
-    ("fields", "name"),
-    [(sweep_fields, "sweep_dir"), (advice_fields, "sweep_dir"), (lambda: setting_fields(ReportSettings), "output")],
-    ids=["sweep", "advise", "report"],
-)
-def test_output_dir_overrides_a_flag_file_but_not_another_flag(fields, name, tmp_path):
-    (tmp_path / "mine.flags").write_text(f"--{name}=first", "utf-8")
-    parsed = parse_command_line(fields(), ["ddjax", f"--flagfile={tmp_path}/mine.flags", "--output_dir=second"])
-    assert parsed.values[name] == "second"
-    with pytest.raises(InputError, match=f"--{name} and --output_dir name different folders"):
-        parse_command_line(fields(), ["ddjax", f"--{name}", "first", "--output_dir=second"])

@@ -62,7 +62,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
 def test_a_mixed_network_has_a_column_for_each_model(tmp_path):
     """Devices of a model need not be adjacent; a single model has no column of its own."""
     mixed = "linear:1+mlp:1+linear:2"
-    flags = [*FAST, "--algorithm=local", "--host_devices=1", f"--sweep_dir={tmp_path / 'sweep'}"]
+    flags = [*FAST, "--algorithm=local", "--host_devices=1", f"--output_dir={tmp_path / 'sweep'}"]
     assert sweep(*flags, f"--models=linear,{mixed}") == 0
     last = pd.read_csv(tmp_path / "sweep" / "results.csv").query("round == 6").set_index("models")
     kept = pd.read_csv(tmp_path / "sweep" / "cells" / last["cell"][mixed] / "devices.csv")
@@ -117,7 +117,7 @@ def test_a_resumed_run_writes_the_same_table(tmp_path):
         "--algorithm=push_sum --topology=directed_ring --mixing_weights=column_uniform --compressor=uint8",
         "--algorithm=gossip --message_fraction=0.5 --topology=random_matching --schedule_by_age",
         "--algorithm=gossip --mixing_weights=column_uniform --topology=star",
-        "--algorithm=fedavg --client_fraction=0.5 --local_epochs=2 --learning_rate_schedule=cosine "
+        "--algorithm=fedavg --participation=0.5 --local_epochs=2 --learning_rate_schedule=cosine "
         "--topology=torus --devices=5",
         "--algorithm=dynamic_averaging --check_every=1 --divergence_threshold=0.01 --balancing=hedge",
         "--algorithm=server_distillation --models=linear:2+mlp:2 --compressor=float16",
@@ -175,9 +175,8 @@ def test_combinations_run_and_their_links_add_up_to_what_the_tables_say(tmp_path
         (["--models=linear:2+mlp:1"], "3 devices, but the run has 4"),
         (["--algorithm=dsgd", "--models=linear:2+mlp:2"], "shares parameters"),
         (["--algorithm=fedavg", "--models=linear:2+mlp:2"], "shares parameters"),
-        (["--algorithm=fedavg", "--client_fraction=0"], "must lie in (0, 1]"),
-        (["--algorithm=fedavg", "--client_fraction=1.5"], "must lie in (0, 1]"),
-        (["--algorithm=dsgd", "--client_fraction=0.5"], "--client_fraction is not used by dsgd; it belongs to fedavg"),
+        (["--algorithm=fedavg", "--participation=0"], "must lie in (0, 1]"),
+        (["--algorithm=fedavg", "--participation=1.5"], "must lie in (0, 1]"),
         (
             ["--algorithm=fedavg", "--proximal_weight=1"],
             "--proximal_weight is not used by fedavg; it belongs to fedprox",

@@ -115,7 +115,7 @@ def test_the_settings_of_a_component_have_an_effect(algorithm, chooser, choice, 
 @pytest.mark.second_tier("training")
 @pytest.mark.parametrize("algorithm", ["dsgd", "distillation", "fedavg", "fedmd"])
 def test_every_attack_and_aggregation_rule_changes_the_program(algorithm):
-    choices = [("liars", spec) for spec in _name_entries(ATTACKS)]
+    choices = [("byzantine", spec) for spec in _name_entries(ATTACKS)]
     # `row_average` differs from `average` only in the matrices that it accepts.
     choices += [("mixing", spec) for spec in _name_entries(MIXERS) if spec not in ("average", "row_average")]
     assert not [spec for name, spec in choices if is_ignored(algorithm, name, spec, devices=8, examples_per_device=16)]
@@ -123,7 +123,7 @@ def test_every_attack_and_aggregation_rule_changes_the_program(algorithm):
 
 def find_idle_attacks(algorithm):
     """Run an algorithm once, let every attack see the honest messages, and list those that would change none."""
-    specs = [spec for spec in _name_entries(ATTACKS) if is_used(base_settings(algorithm, liars=spec), "liars")]
+    specs = [spec for spec in _name_entries(ATTACKS) if is_used(base_settings(algorithm, byzantine=spec), "byzantine")]
     attacks = {spec: ATTACKS.parse(spec).build() for spec in specs}
     attacks = {spec: attack for spec, attack in attacks.items() if attack and not isinstance(attack, PerReceiverAttack)}
     active = set()
@@ -138,14 +138,14 @@ def find_idle_attacks(algorithm):
         return honest.value
 
     with ATTACKS.lend(AttackEntry("probe", lambda share: probe)):
-        experiment = build(**base_settings(algorithm, liars="probe:0.25"))
+        experiment = build(**base_settings(algorithm, byzantine="probe:0.25"))
         key, simulation = jax.random.key(0), experiment.simulation
         simulation.advance(key, simulation.init(key), simulation.zeros(), 4)
     jax.effects_barrier()
     return attacks.keys() - active
 
 
-ATTACKED = [name for name in distinct_algorithms() if "liars" in ALGORITHMS[name].names]
+ATTACKED = [name for name in distinct_algorithms() if "byzantine" in ALGORITHMS[name].names]
 
 
 @pytest.mark.parametrize("algorithm", sample(ATTACKED, 2, slow=4))
@@ -156,7 +156,7 @@ def test_every_attack_changes_the_messages(algorithm):
 @pytest.mark.second_tier("training")
 def test_the_check_finds_collusion_without_honest_messages():
     with pytest.raises(InputError, match="needs 2 senders in a round, but fedasync has 1"):
-        build(**base_settings("fedasync", liars="collude:0.25"))
+        build(**base_settings("fedasync", byzantine="collude:0.25"))
     with ATTACKS.lend(dataclasses.replace(ATTACKS["collude"], fewest=1)):
         assert find_idle_attacks("fedasync") == {"collude:0.25"}
 

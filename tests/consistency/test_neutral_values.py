@@ -25,7 +25,7 @@ NEUTRAL = {
     "compressor": {"compressor": "identity"},
     "update_clipping_norm": {"update_clipping_norm": 1e6},
     "server_optimizer": {"server_optimizer": "sgd"},
-    "liars": {"liars": "flip:0"},
+    "byzantine": {"byzantine": "flip:0"},
     "optimizer": {"optimizer": optax.sgd(BASE["learning_rate"]), "learning_rate": None},
     "micro_batch": {"micro_batch": 8},
     "device_chunk": {"device_chunk": 2},
@@ -111,7 +111,7 @@ def test_the_check_finds_an_optimizer_that_keeps_the_initial_rate():
     assert depends_on_the_initial_rate("mine")
 
 
-_CLIPPED = {"liars": "backdoor:0.25:50", "update_clipping_norm": 0.1}
+_CLIPPED = {"byzantine": "backdoor:0.25:50", "update_clipping_norm": 0.1}
 
 
 @pytest.mark.second_tier("training")

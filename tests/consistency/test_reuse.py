@@ -54,7 +54,7 @@ def test_runs_share_their_programs_where_they_can(name):
 def test_a_sweep_over_delta_gives_each_run_its_own_noise(tmp_path):
     pytest.importorskip("dp_accounting")
     keywords = base_settings("fedavg", client_epsilon=8.0, verbose=False)
-    results = ddjax.sweep(**keywords, delta=[1e-2, 1e-9], sweep_dir=tmp_path / "sweep")
+    results = ddjax.sweep(**keywords, delta=[1e-2, 1e-9], output_dir=tmp_path / "sweep")
     alone = ddjax.train(**keywords, delta=1e-9).metrics
     second = results[results["delta"] == 1e-9].reset_index()
     pd.testing.assert_series_equal(second["loss"], alone["loss"], rtol=1e-6)

@@ -68,7 +68,7 @@ def test_any_other_setting_keeps_the_results(name, monkeypatch):
 
 def test_only_the_settings_that_read_or_change_inputs_are_obstacles():
     obstacles = {"standardize", "feature_shift", "feature_views", "new_devices", "extra_test", "weights", "clock"}
-    obstacles |= {"liars", "augment", "epsilon", "audit", "clipping_norm", "deadline", "over_selection"}
+    obstacles |= {"byzantine", "augment", "epsilon", "audit", "clipping_norm", "deadline", "over_selection"}
     obstacles |= {"loss_function", "frozen", "image_size", "max_length"}
     for name in NAMES:
         keywords = vary("fedavg", name)[1] | DATA

@@ -187,7 +187,7 @@ def test_a_resume_accepts_a_moved_file_and_refuses_a_changed_one(capsys):
 
 @pytest.mark.second_tier("integration")
 def test_a_growing_sweep_refuses_a_changed_file(capsys):
-    parts, flags = np.arange(400).reshape(4, 100), [*FAST, "--partition=indices:a.json", "--sweep_dir=sweep"]
+    parts, flags = np.arange(400).reshape(4, 100), [*FAST, "--partition=indices:a.json", "--output_dir=sweep"]
     write_json(parts.tolist())
     assert sweep(*flags, "--seeds=1") == 0
     write_json(parts[::-1].tolist())

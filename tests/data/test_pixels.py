@@ -15,7 +15,7 @@ SETTINGS = {"dataset": (IMAGES, np.arange(120) % 2), "models": "linear", "device
 @pytest.mark.parametrize(
     ("limit", "settings"),
     [
-        ("_BEYOND_CACHE", {"algorithm": "fedavg", "client_fraction": 0.5, "batch_size": 2}),
+        ("_BEYOND_CACHE", {"algorithm": "fedavg", "participation": 0.5, "batch_size": 2}),
         ("_MANY", {"algorithm": "dsgd"}),
     ],
 )

@@ -84,7 +84,7 @@ def test_moon_of_the_manual_has_the_numbers_of_moon(tmp_path, monkeypatch):
     assert len(code.splitlines()) <= 40
     (tmp_path / "my_moon.py").write_text(code, "utf-8")
     monkeypatch.chdir(tmp_path)
-    small = ["--rounds=2", "--devices=4", "--models=mlp", "--host_devices=1", "--sweep_dir=sweep"]
+    small = ["--rounds=2", "--devices=4", "--models=mlp", "--host_devices=1", "--output_dir=sweep"]
     builtin = ["--algorithm=moon,my_moon", "--contrastive_temperature=0.1,0.5"]
     assert sweep(*shlex.split(command)[2:], *small, *builtin) == 0
     table = pd.read_csv("sweep/results.csv").query("round == 2")

@@ -168,7 +168,7 @@ def test_an_absl_script_adds_a_flag_to_those_of_a_sweep(page, launch):
     for step in filter(lambda step: step.kind == "file", steps(page)):
         Path(file_name(step.text)).write_text(step.text, "utf-8")
     flags = ["--flagfile=linear.flags", "--doublings=1", "--algorithm=local", "--rounds=1", "--seeds=1"]
-    process = launch([sys.executable, "device_sweep.py", *flags, "--sweep_dir=sweep"])
+    process = launch([sys.executable, "device_sweep.py", *flags, "--output_dir=sweep"])
     _, errors = process.communicate()
     assert process.returncode == 0, errors
     results = pd.read_csv("sweep/results.csv")

@@ -239,7 +239,7 @@ def test_a_setting_named_spectral_gap_keeps_its_column(sketched):
 def test_a_setting_is_tuned_on_dask_workers():
     pytest.importorskip("distributed")
     tuning = ["--select=accuracy_mean@validation", "--validation_examples=200", "--select_megabytes=inf"]
-    cluster = ["--scheduler=local", "--host_devices=1", "--sweep_dir=sweep"]
+    cluster = ["--scheduler=local", "--host_devices=1", "--output_dir=sweep"]
     assert sweep("--flagfile=pull.flags", "--pull=0,100", *FLAGS, *tuning, *cluster) == 0
     assert pd.read_csv("sweep/selection.csv")["pull"].tolist() == [0]  # 100 reverses the first step
 

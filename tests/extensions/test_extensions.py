@@ -127,7 +127,7 @@ def test_a_sweep_over_parts_of_a_user(tmp_path):
         "--dataset=digits,token_order",
         "--models=linear,tiny_transformer",
     ]
-    assert sweep(*flags, *lists, "--zip=algorithm,mixing,topology,dataset,models", f"--sweep_dir={out}") == 0
+    assert sweep(*flags, *lists, "--zip=algorithm,mixing,topology,dataset,models", f"--output_dir={out}") == 0
     results = pd.read_csv(out / "results.csv")
     assert results.cell.nunique() == 2
     assert (results.status == "done").all()
@@ -224,11 +224,11 @@ def test_a_changed_file_is_another_run_and_another_sweep(tmp_path, capsys):
     path.write_text("x = 1\n", "utf-8")
     flags = [*FAST, "--algorithm=local", f"--include={path}"]
     assert call(*flags, "--checkpoint_every=3", f"--output_dir={out}") == 0
-    assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 0
+    assert sweep(*flags, f"--output_dir={tmp_path / 'sweep'}") == 0
     path.write_text("x = 2\n", "utf-8")
     assert call(*flags, "--checkpoint_every=3", "--rounds=9", f"--output_dir={out}", "--resume") == 2
     assert "cannot resume: the included file mine.py has changed" in capsys.readouterr().err
-    assert sweep(*flags, f"--sweep_dir={tmp_path / 'sweep'}") == 2
+    assert sweep(*flags, f"--output_dir={tmp_path / 'sweep'}") == 2
     assert "the included file mine.py has changed" in capsys.readouterr().err
 
 

@@ -175,7 +175,7 @@ def test_an_empty_example_has_no_gradient():
 def test_what_the_budget_does_not_cover_is_refused():
     problem, population = small_problem(), make_learners(protected=True)
     with pytest.raises(InputError, match="logit adjustment"):
-        make_learners(protected=True, prior_adjustment=1.0)
+        make_learners(protected=True, logit_adjustment=1.0)
     with pytest.raises(InputError, match="two gradients"):
         with_proxy(population.groups[0].learner, make_learners().groups[0].learner)
     with pytest.raises(InputError, match="use local_steps"):

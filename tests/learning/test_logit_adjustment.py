@@ -21,7 +21,7 @@ TAU = 0.7
 def test_a_step_is_that_of_the_formula():
     """Gradient descent on all that a device holds, device by device in NumPy: `(softmax(f + τ log π) − e_y) xᵀ / m`."""
     problem = small_problem(partition="dirichlet", dirichlet_alpha=0.3)
-    population = make_learners(batch_size=0, prior_adjustment=TAU, optimizer=optax.sgd(RATE))
+    population = make_learners(batch_size=0, logit_adjustment=TAU, optimizer=optax.sgd(RATE))
     _, states = rounds(ddjax.local(population), problem, 3)
     lacking = 0
     for n, count in enumerate(np.asarray(problem.private_counts)):
@@ -45,7 +45,7 @@ def test_a_step_is_that_of_the_formula():
 def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least):
     """With equal logits and a single class on the device, the loss is `log(1 + (K − 1) π_min)`."""
     model = build_model("linear", (1,), classes)
-    options = {"prior_adjustment": 1, "distillation_weight": 1, "divergence": divergence}
+    options = {"logit_adjustment": 1, "distillation_weight": 1, "divergence": divergence}
     learner = ddjax.supervised_learner(model, optax.sgd(RATE), **options)
     params = jax.tree.map(lambda leaf: np.zeros(leaf.shape), jax.eval_shape(learner.init, jax.random.key(0)).params)
     x = np.ones((1, 1))
@@ -59,7 +59,7 @@ def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least)
 def test_equal_shares_adjust_nothing():
     """Adding one number to all logits leaves the softmax as it is."""
     model = build_model("linear", (DIMENSIONS,), CLASSES)
-    learner = ddjax.supervised_learner(model, optax.sgd(RATE), prior_adjustment=2)
+    learner = ddjax.supervised_learner(model, optax.sgd(RATE), logit_adjustment=2)
     params = jit(learner.init)(jax.random.key(0)).params
     x, y = np.random.default_rng(1).normal(size=(6, DIMENSIONS)), np.arange(6) % CLASSES
     held = np.full(CLASSES, 1 / CLASSES)
@@ -73,11 +73,11 @@ def test_equal_shares_adjust_nothing():
 
 def test_numbers_to_predict_have_no_classes(tmp_path, capsys):
     with pytest.raises(InputError, match="only for classification"):
-        ddjax.supervised_learner(lambda rngs: None, optax.sgd(RATE), task=REGRESSION, prior_adjustment=1.0)
+        ddjax.supervised_learner(lambda rngs: None, optax.sgd(RATE), task=REGRESSION, logit_adjustment=1.0)
     flags = [
         "--dataset=synthetic_regression",
         "--models=linear",
-        "--prior_adjustment=1",
+        "--logit_adjustment=1",
         f"--output_dir={tmp_path / 'a'}",
     ]
     assert call(*flags) == 2

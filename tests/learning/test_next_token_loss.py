@@ -73,7 +73,7 @@ def test_a_model_learns_from_every_token():
 def test_what_does_not_suit_next_tokens():
     model = build_model("transformer", (5,), VOCABULARY, tokens=True, next_token=True)
     with pytest.raises(InputError, match="logit adjustment does not work with models that predict next tokens"):
-        ddjax.supervised_learner(model, optax.sgd(0.1), prior_adjustment=1.0)
+        ddjax.supervised_learner(model, optax.sgd(0.1), logit_adjustment=1.0)
     with pytest.raises(InputError, match="epsilon does not work with models that predict next tokens"):
         ddjax.supervised_learner(model, optax.sgd(0.1), protected=True)
     with pytest.raises(InputError, match="'mlp' does not predict next tokens; models that do: transformer"):

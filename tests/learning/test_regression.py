@@ -210,7 +210,7 @@ SYSTEMS = [
     ["--algorithm=choco", "--compressor=random_k:0.5"],
     ["--algorithm=push_sum", "--topology=directed_ring", "--compressor=qsgd:4"],
     ["--algorithm=gossip", "--message_fraction=0.5"],
-    ["--algorithm=fedavg", "--client_fraction=0.5", "--local_epochs=1", "--learning_rate_schedule=cosine"],
+    ["--algorithm=fedavg", "--participation=0.5", "--local_epochs=1", "--learning_rate_schedule=cosine"],
     ["--algorithm=dynamic_averaging", "--divergence_threshold=0.01", "--check_every=2"],
     ["--algorithm=server_distillation"],
     ["--algorithm=co_regularization"],
@@ -340,7 +340,7 @@ def test_mistakes_are_one_line(tmp_path, capsys, flags, message):
 @pytest.mark.second_tier("training")
 def test_a_sweep_in_double_precision_has_the_numbers_of_single_runs(tmp_path):
     flags = [*TINY, "--dataset=synthetic_regression", "--precision=float64"]
-    assert sweep(*flags, "--seeds=2", "--host_devices=1", f"--sweep_dir={tmp_path / 'sweep'}") == 0
+    assert sweep(*flags, "--seeds=2", "--host_devices=1", f"--output_dir={tmp_path / 'sweep'}") == 0
     alone = tmp_path / "alone"
     assert call(*flags, "--seed=1", "--host_devices=1", f"--output_dir={alone}") == 0
     results = [rows(folder) for folder in (tmp_path / "sweep/cells").iterdir()]
@@ -349,6 +349,6 @@ def test_a_sweep_in_double_precision_has_the_numbers_of_single_runs(tmp_path):
 
 
 def test_a_sweep_has_double_precision_alone_or_not(tmp_path, capsys):
-    assert sweep(*TINY, "--precision=float32,float64", f"--sweep_dir={tmp_path / 'sweep'}") == 2
+    assert sweep(*TINY, "--precision=float32,float64", f"--output_dir={tmp_path / 'sweep'}") == 2
     assert "all runs of a process must use float64 if one of them does" in capsys.readouterr().err
     assert not (tmp_path / "sweep").exists()

@@ -68,7 +68,7 @@ def loop(rule, x, w):
 @pytest.mark.parametrize("spec", RULES)
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 def test_a_robust_mixer_is_the_loop_with_and_without_liars(topology, spec):
-    """Without liars, it stays within a standard deviation of the average; with them, among the honest values."""
+    """Without byzantine, it stays within a standard deviation of the average; with them, among the honest values."""
     network = build_topology(topology, DEVICES, product="gather" if topology == "ring" else "dense").network
     mixer, w = MIXERS.parse(spec).build(), matrix_of(network)
     mix = jax.jit(lambda x: mixer.mix(None, {"a": x[:, :2], "b": x[:, 2:]}, ddjax.MixerState(), one_round(network))[0])
@@ -93,7 +93,7 @@ def test_a_robust_mixer_is_the_loop_with_and_without_liars(topology, spec):
 
 
 def told(kind, x):
-    """What the honest devices hear from two liars, by the description of each kind."""
+    """What the honest devices hear from two byzantine, by the description of each kind."""
     honest = np.delete(x, [1, 4], 0)
     mean, z = honest.mean(0), 0.25335  # with 2 of 5 honest devices, they are 4 of 7; Φ(0.25335) = 3/5
     return {"flip": -mean, "constant": np.ones_like(mean), "collude": mean - z * honest.std(0), "drift": mean}[kind]
@@ -102,12 +102,12 @@ def told(kind, x):
 @pytest.mark.parametrize("kind", ["flip", "constant", "collude", "drift"])
 def test_liars_change_only_what_they_send(kind):
     x = np.random.default_rng(1).normal(size=(DEVICES, 4)).astype(np.float32)
-    liars = jnp.isin(jnp.arange(DEVICES), jnp.array([1, 4]))
+    byzantine = jnp.isin(jnp.arange(DEVICES), jnp.array([1, 4]))
     network = build_topology("ring", DEVICES).network
     sent = x.copy()
     sent[[1, 4]] = told(kind, x)
     for inner, expected in ((ddjax.weighted_average(), matrix_of(network) @ sent), (ddjax.server(), sent.mean(0))):
-        mixer = with_byzantine(inner, ATTACKS[kind].build(2 / 7), liars)
+        mixer = with_byzantine(inner, ATTACKS[kind].build(2 / 7), byzantine)
         mixed, state, messages = jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 1), one_round(network))
         expected = np.broadcast_to(expected, x.shape).copy()
         expected[[1, 4]] = x[[1, 4]]
@@ -139,14 +139,14 @@ def test_compression_also_applies_among_the_devices_of_one_architecture():
 def test_liars_tell_each_neighbour_something_else(spec):
     """The result equals a loop over links, with the dissensus attack as He, Karimireddy and Jaggi define it."""
     x = np.random.default_rng(3).normal(size=(DEVICES, 4)).astype(np.float32)
-    network, liars = build_topology("complete", DEVICES, product="gather").network, np.arange(DEVICES) < 2
+    network, byzantine = build_topology("complete", DEVICES, product="gather").network, np.arange(DEVICES) < 2
     w, rule = matrix_of(network), RULES.get(spec, lambda values, weights: weights @ values)
     expected = x.copy()
     for n in range(2, DEVICES):
         sent = x.copy()
-        sent[liars] = x[n] - 1.5 * (w[n, 2:] @ (x[2:] - x[n])) / w[n, :2].sum()
+        sent[byzantine] = x[n] - 1.5 * (w[n, 2:] @ (x[2:] - x[n])) / w[n, :2].sum()
         expected[n] = loop(rule, sent, w)[n]
-    mixer = with_byzantine(MIXERS.parse(spec).build(), ATTACKS["dissensus"].build(2 / 7), jnp.asarray(liars))
+    mixer = with_byzantine(MIXERS.parse(spec).build(), ATTACKS["dissensus"].build(2 / 7), jnp.asarray(byzantine))
     mixed, _, messages = jit(mixer.mix)(jax.random.key(0), x, mixer.init(x, 1), one_round(network))
     np.testing.assert_allclose(mixed, expected, rtol=1e-4, atol=1e-5)
     assert messages.peer["value"].sum() == DEVICES * (DEVICES - 1)
@@ -171,9 +171,11 @@ def test_colluding_liars_stay_as_near_to_the_mean_as_in_the_paper():
 @pytest.mark.parametrize("spec", ["median", "trimmed_mean:1"])
 def test_a_server_combines_what_arrives_by_the_rule(spec):
     x, senders = np.random.default_rng(2).normal(size=(5, 4)).astype(np.float32), np.array([6, 0, 3, 1, 2])
-    reached, liars = np.arange(DEVICES) != 6, np.arange(DEVICES) == 3
+    reached, byzantine = np.arange(DEVICES) != 6, np.arange(DEVICES) == 3
     choice = MIXERS.parse(spec)
-    heard = make_server_receiver(ATTACKS["flip"].build(0.2), jnp.asarray(liars), choice.entry.rule(*choice.arguments))
+    heard = make_server_receiver(
+        ATTACKS["flip"].build(0.2), jnp.asarray(byzantine), choice.entry.rule(*choice.arguments)
+    )
     tree = jax.jit(heard)(jax.random.key(0), 0, {"a": x[:, :1], "b": x[:, 1:]}, reached, senders)
     values = np.concatenate([*tree.values()], 1)
     sent = x.copy()
@@ -198,7 +200,7 @@ def test_lies_about_soft_decisions_are_points_of_the_simplex(kind):
 
 @pytest.mark.slow
 def test_scores_are_those_of_the_honest_devices(tmp_path, capsys):
-    flags = [*FAST, "--devices=6", "--liars=noise:0.34", f"--output_dir={tmp_path}"]
+    flags = [*FAST, "--devices=6", "--byzantine=noise:0.34", f"--output_dir={tmp_path}"]
     assert call(*flags) == 0
     assert "byzantine  noise:0.34" in capsys.readouterr().out
     devices = pd.read_csv(tmp_path / "devices.csv")
@@ -215,16 +217,16 @@ def test_scores_are_those_of_the_honest_devices(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"algorithm": "gossip", "liars": "flip:0.2"}, "--byzantine is not used by gossip; it belongs to .*fedavg"),
+        ({"algorithm": "gossip", "byzantine": "flip:0.2"}, "--byzantine is not used by gossip; it belongs to .*fedavg"),
         (
             {"algorithm": "fedavg", "mixing": "clipped_gossip"},
             "server of fedavg averages, or uses trimmed_mean:K, geometric_median, krum.*, median",
         ),
         ({"algorithm": "kt_pfl", "mixing": "median"}, "mixing is not used by kt_pfl"),
-        ({"liars": "dissensus:0.3", "algorithm": "fedavg"}, "needs devices that mix with neighbours"),
-        ({"liars": "dissensus:0.3", "mixing": "choco"}, "which choco does not support"),
-        ({"liars": "flip:0.01"}, "fraction of 0.01 of 4 devices rounds to no device"),
-        ({"liars": "flip:0.6"}, "FRACTION must be a number from 0 to 0.49"),
+        ({"byzantine": "dissensus:0.3", "algorithm": "fedavg"}, "needs devices that mix with neighbours"),
+        ({"byzantine": "dissensus:0.3", "mixing": "choco"}, "which choco does not support"),
+        ({"byzantine": "flip:0.01"}, "fraction of 0.01 of 4 devices rounds to no device"),
+        ({"byzantine": "flip:0.6"}, "FRACTION must be a number from 0 to 0.49"),
         (
             {"mixing": "median", "consensus": "tracking"},
             "tracking needs a mixer that keeps the mean .* median does not",

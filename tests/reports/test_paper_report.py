@@ -97,7 +97,7 @@ def test_bands_stay_between_zero_and_one_and_fonts_are_embedded(tmp_path):
 
 
 def test_settings_list_what_had_an_effect():
-    settings = {"activation": "gelu", "client_fraction": 1.0, "participation": 0.25, "weight_decay": 0.0}
+    settings = {"activation": "gelu", "participation": 0.25, "weight_decay": 0.0}
     for models, activation in (("Net", {}), ("mlp", {"activation": "gelu"})):
         table = ddjax.report(results_of(SCORES, models=models, **settings)).tables["settings"]
         assert dict(table.to_numpy()) == {"devices": "4", "models": models, "participation": "0.25"} | activation

@@ -244,13 +244,13 @@ def test_x_is_given_or_found(tmp_path):
     sweep, found, _ = summed_up(make_sweep(tmp_path / "both", examples_per_device=lambda size: 50 + size))
     assert found.x == "devices"
     assert curves.find_curves(sweep, "examples_per_device").labels == LABELS
-    liars = sweep._replace(
-        cells=sweep.cells.assign(liars="flip:0." + sweep.cells["seed"]), names=[*sweep.names, "liars"]
+    byzantine = sweep._replace(
+        cells=sweep.cells.assign(byzantine="flip:0." + sweep.cells["seed"]), names=[*sweep.names, "byzantine"]
     )
-    assert set(curves.find_curves(liars, "liars").cells["x"]) == {0, 0.1, 0.2}
-    for texts in ("", "2:0." + liars.cells["seed"]):  # none, and parameters of a distribution
-        with pytest.raises(InputError, match="got 'liars'"):
-            curves.find_curves(liars._replace(cells=liars.cells.assign(liars=texts)), "liars")
+    assert set(curves.find_curves(byzantine, "byzantine").cells["x"]) == {0, 0.1, 0.2}
+    for texts in ("", "2:0." + byzantine.cells["seed"]):  # none, and parameters of a distribution
+        with pytest.raises(InputError, match="got 'byzantine'"):
+            curves.find_curves(byzantine._replace(cells=byzantine.cells.assign(byzantine=texts)), "byzantine")
 
 
 @pytest.mark.parametrize("value", ["8", "flip:8"])
@@ -392,7 +392,7 @@ def test_a_report_is_made_anew_in_its_place(tmp_path):
     sweep = make_sweep(tmp_path / "small", dict.fromkeys(SIZES, (8,)), target_accuracy=lambda size: "")
     made, out = [], tmp_path / "out"
     for goals in ([], ["--target_accuracy=0.7"]):
-        assert call(sweep, f"--output={out}", *goals) == 0
+        assert call(sweep, f"--output_dir={out}", *goals) == 0
         made.append({path.name: path.read_bytes() for path in out.iterdir()})
     first, second = made
     of_targets = {f"bytes_to_target_vs_curves-target={goal}.{kind}" for goal in (0.75, 0.7) for kind in ("pdf", "png")}
@@ -411,7 +411,7 @@ def test_a_folder_that_holds_other_things_is_left_alone(sweep, tmp_path, capsys,
     out.mkdir()
     for name in foreign:
         (out / name).write_text("mine", "utf-8")
-    assert call(sweep, f"--output={out}") == 2
+    assert call(sweep, f"--output_dir={out}") == 2
     assert f"holds {foreign[0]!r}, which no report wrote" in one_line(capsys)
     assert {path.name: path.read_text("utf-8") for path in out.iterdir()} == dict.fromkeys(foreign, "mine")
 
@@ -443,10 +443,10 @@ def test_what_is_missing_or_damaged_is_told_in_one_line(sweep, capsys, name):
 def test_what_is_wrong_is_told_in_one_line(sweep, tmp_path, capsys):
     for arguments, words in (
         ([], "name the folder of a sweep"),
-        ([sweep, sweep], "--output"),
+        ([sweep, sweep], "--output_dir"),
         ([sweep, "--target_accuracy=2"], "numbers in (0, 1]"),
         ([sweep, "--x=topology"], "x must be a numeric flag"),
-        ([sweep, f"--output={sweep / 'sweep.json'}"], "is a file"),
+        ([sweep, f"--output_dir={sweep / 'sweep.json'}"], "is a file"),
         ([tmp_path], "sweep.json' is missing"),
     ):
         assert call(*arguments) == 2

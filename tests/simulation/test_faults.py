@@ -96,7 +96,7 @@ SYSTEMS = [entry.name for entry in ALGORITHMS.entries() if "pooled" not in entry
 def test_every_system_runs_with_every_fault_or_says_why_not(name):
     population = make_learners(optimizer=optax.sgd(VALUES["learning_rate"]), batch_size=0)
     heard = make_server_receiver(ATTACKS["constant"].build(0.2), jnp.arange(DEVICES) == 1, None)
-    told = []  # what liars change
+    told = []  # what byzantine change
     population = dataclasses.replace(population, heard=lambda *message: told.append(heard(*message)) or told[-1])
     system = algorithm(name, population)
     problem = on(faulty(**EVERY | ({"message_loss": 0.0} if name == "local" else {})))
@@ -214,10 +214,8 @@ def test_participation_draws_the_devices_of_fedavg():
     population, ring = make_learners(batch_size=0), as_network(build_topology("ring", DEVICES).network)
     server = run(ddjax.fedavg(population, fraction=0.5), on(ring))[0][-1]
     close(run(ddjax.fedavg(population), on(Faulty(ring, participation=0.5)))[0][-1], server)
-    resolved = resolve_settings(
-        Settings(algorithm="fedavg", participation=0.3)
-    ).settings  # the program of --client_fraction
-    assert (resolved.client_fraction, resolved.participation) == (0.3, 1)
+    resolved = resolve_settings(Settings(algorithm="fedavg", participation=0.3)).settings
+    assert (resolved.sampled_fraction, resolved.participation) == (0.3, 1)
 
 
 # What mixing keeps.
@@ -311,7 +309,6 @@ def test_a_run_names_its_faults(capsys):
         ({"link_rates": "0:1"}, "a parameter of the Beta distribution must be positive, got 0.0"),
         ({"algorithm": "scaffold", "training_rates": "1:1"}, "needs every sending device to train"),
         ({"algorithm": "gradient_tracking", "message_delay": 2}, "keeps the mean over devices"),
-        ({"algorithm": "fedavg", "client_fraction": 0.5, "participation": 0.5}, "not both"),
         ({"message_delay": 2, "parameters_every": 5}, "not both"),
     ],
 )

@@ -34,13 +34,13 @@ def read(folder, name="results"):
 def batched(tmp_path_factory):
     """Three batches, of which the second has two seeds and the third is not full."""
     folder = tmp_path_factory.mktemp("batched")
-    assert call(*GRID, "--runs_at_once=3", f"--sweep_dir={folder}") == 3
+    assert call(*GRID, "--runs_at_once=3", f"--output_dir={folder}") == 3
     return folder
 
 
 @pytest.mark.accelerator
 def test_each_run_of_a_batch_has_its_own_results_bytes_and_divergence(batched, tmp_path):
-    assert call(*GRID, "--runs_at_once=1", f"--sweep_dir={tmp_path}") == 3
+    assert call(*GRID, "--runs_at_once=1", f"--output_dir={tmp_path}") == 3
     together, alone = read(batched), read(tmp_path)
     pd.testing.assert_frame_equal(together, alone, rtol=1e-4)
     assert together.filter(like="bytes").equals(alone.filter(like="bytes"))
@@ -62,7 +62,7 @@ def test_results_depend_neither_on_interruptions_nor_on_shards(batched, tmp_path
     for name in read(batched).query("learning_rate == 0.3")["cell"].unique():
         shutil.rmtree(tmp_path / "cells" / name)
     for shard in ("1/3", "2/3", "0/3"):
-        call(*GRID, "--runs_at_once=3", f"--shard={shard}", f"--sweep_dir={tmp_path}")
+        call(*GRID, "--runs_at_once=3", f"--shard={shard}", f"--output_dir={tmp_path}")
     assert (tmp_path / "results.csv").read_bytes() == (batched / "results.csv").read_bytes()
     assert read(tmp_path, "timings")["runs_at_once"].equals(read(batched, "timings")["runs_at_once"])
 
@@ -70,13 +70,13 @@ def test_results_depend_neither_on_interruptions_nor_on_shards(batched, tmp_path
 @pytest.mark.second_tier("integration")
 def test_runs_of_a_batch_that_fails_are_executed_alone(tmp_path, capsys):
     with mock.patch.object(Batch, "advance", side_effect=NotImplementedError("no batching rule")):
-        assert call(*TINY, "--seeds=2", "--runs_at_once=2", f"--sweep_dir={tmp_path}") == 0
+        assert call(*TINY, "--seeds=2", "--runs_at_once=2", f"--output_dir={tmp_path}") == 0
     assert "one at a time: no batching rule" in capsys.readouterr().err
     assert list(read(tmp_path, "timings")["runs_at_once"]) == [1, 1]
 
 
 def test_a_negative_number_of_runs_is_refused(tmp_path, capsys):
-    assert call(*TINY, "--runs_at_once=-1", f"--sweep_dir={tmp_path}") == 2
+    assert call(*TINY, "--runs_at_once=-1", f"--output_dir={tmp_path}") == 2
     assert "runs_at_once" in one_line(capsys)
 
 

@@ -76,11 +76,11 @@ def test_two_workers_give_the_tables_of_a_local_sweep(tmp_path, capsys, workers)
     include.write_text(PICKY, "utf-8")
     flags = [*TINY, "--rounds=20", "--algorithm=dsgd", f"--include={include}", "--topology=picky"]
     flags += ["--seeds=3", "--learning_rate=0.1,1e9"]
-    assert call(*flags, f"--sweep_dir={there}", f"--scheduler={workers.scheduler_address}", "--tensorboard") == 3
+    assert call(*flags, f"--output_dir={there}", f"--scheduler={workers.scheduler_address}", "--tensorboard") == 3
     error = capsys.readouterr().err
     assert "6/6 runs" in error
     assert error.count("another one takes over") == 1
-    assert call(*flags, f"--sweep_dir={here}") == 3
+    assert call(*flags, f"--output_dir={here}") == 3
     same_tables(here, there)
     failures = pd.read_csv(there / "failures.csv")
     assert {"failed", "diverged"} == set(failures.status)
@@ -93,7 +93,7 @@ def test_two_workers_give_the_tables_of_a_local_sweep(tmp_path, capsys, workers)
 @pytest.mark.slow
 @posix_only
 def test_runs_on_workers_save_themselves_when_the_client_gets_a_signal(tmp_path, capsys, monkeypatch, workers):
-    flags = [*TINY, "--algorithm=dsgd", "--rounds=100000000", "--eval_every=100000000", f"--sweep_dir={tmp_path}"]
+    flags = [*TINY, "--algorithm=dsgd", "--rounds=100000000", "--eval_every=100000000", f"--output_dir={tmp_path}"]
     monkeypatch.setattr(Display, "follow_batch", lambda _, batch, round, __: round and signal.raise_signal(15))
     for _ in range(2):
         assert call(*flags, f"--scheduler={workers.scheduler_address}") == 143
@@ -123,14 +123,14 @@ def unheard():
 def test_mistakes_are_one_line_and_leave_nothing(tmp_path, capsys, monkeypatch, unheard, flags, message):
     monkeypatch.setattr(cluster, "_ANSWER", 0.5)
     flags = [flag.format(unheard=unheard) for flag in flags]
-    assert call(*TINY, f"--sweep_dir={tmp_path / 'sweep'}", *flags) == 2
+    assert call(*TINY, f"--output_dir={tmp_path / 'sweep'}", *flags) == 2
     assert message.format(unheard=unheard) in one_line(capsys)
     assert not (tmp_path / "sweep").exists()
 
 
 def test_without_dask_the_extra_is_named(tmp_path, capsys, monkeypatch, unheard):
     monkeypatch.setitem(__import__("sys").modules, "distributed", None)
-    assert call(*TINY, f"--sweep_dir={tmp_path / 'sweep'}", f"--scheduler={unheard}") == 2
+    assert call(*TINY, f"--output_dir={tmp_path / 'sweep'}", f"--scheduler={unheard}") == 2
     assert 'pip install ".[dask]"' in capsys.readouterr().err
 
 
@@ -343,7 +343,7 @@ def test_a_finished_sweep_or_study_needs_no_scheduler(tmp_path, unheard):
     study |= {"rounds": 20, "batch_size": 0, "output_dir": tmp_path / "study", "verbose": False}
     curves = ddjax.convergence(**study).curves
     pd.testing.assert_frame_equal(ddjax.convergence(**study, scheduler=unheard).curves, curves)
-    flags = [*TINY, "--algorithm=local", f"--sweep_dir={tmp_path / 'sweep'}"]
+    flags = [*TINY, "--algorithm=local", f"--output_dir={tmp_path / 'sweep'}"]
     assert call(*flags) == call(*flags, f"--scheduler={unheard}") == 0
 
 

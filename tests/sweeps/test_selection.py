@@ -215,7 +215,7 @@ def test_every_place_has_a_figure(monkeypatch):
 def test_what_is_picked_is_trained_as_it_was_tried(tmp_path, capsys):
     out = tmp_path / "sweep"
     flags = ["--algorithm=dsgd", "--learning_rate=0.01,0.5", "--seeds=2", "--trial_seeds=1", BY]
-    assert call(*TINY, *flags, f"--sweep_dir={out}") == 0
+    assert call(*TINY, *flags, f"--output_dir={out}") == 0
     printed = capsys.readouterr().out
     assert "100 validation; the test set is not used" in printed
     tried, opened = pd.read_csv(tmp_path / "sweep-trials" / "results.csv"), pd.read_csv(out / "results.csv")
@@ -231,10 +231,10 @@ def test_what_is_picked_is_trained_as_it_was_tried(tmp_path, capsys):
     # Half of a 95 % t-interval over two seeds: 12.706 standard errors.
     assert tested["± accuracy_mean"] == pytest.approx(12.7062 * scores.std() / math.sqrt(2), rel=1e-4)
     assert (out / "frontier.png").stat().st_size > 0
-    assert call(*TINY, *flags, f"--sweep_dir={out}") == 0
+    assert call(*TINY, *flags, f"--output_dir={out}") == 0
     assert "2 runs; 2 done" in capsys.readouterr().out
     flags[1] = "--learning_rate=0.01,0.1,0.5"
-    assert call(*TINY, *flags, f"--sweep_dir={out}") == 2
+    assert call(*TINY, *flags, f"--output_dir={out}") == 2
     assert "1 of these trials were not run before them" in capsys.readouterr().err
 
 
@@ -260,7 +260,7 @@ def test_what_is_picked_is_trained_as_it_was_tried(tmp_path, capsys):
 )
 def test_mistakes_get_one_line(flags, message, tmp_path, capsys):
     out = tmp_path / "sweep"
-    assert call(*TINY, *flags, f"--sweep_dir={out}") == 2
+    assert call(*TINY, *flags, f"--output_dir={out}") == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
     assert not out.exists()

@@ -134,7 +134,7 @@ def test_status_names_the_tasks_to_resubmit_and_they_run_only_their_shards(tmp_p
 
 def test_a_process_without_a_job_has_no_automatic_shard(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(jax.distributed, "initialize", mock.Mock(side_effect=ValueError("no coordinator")))
-    assert call(*TINY, "--shard=auto", f"--sweep_dir={tmp_path}") == 2
+    assert call(*TINY, "--shard=auto", f"--output_dir={tmp_path}") == 2
     assert "needs an array job of Slurm" in one_line(capsys)
 
 
@@ -142,10 +142,10 @@ def test_a_process_without_a_job_has_no_automatic_shard(tmp_path, capsys, monkey
 def test_tuning_needs_a_second_submission_and_then_gives_the_tables_of_one_process(tmp_path, capsys):
     whole, divided = tmp_path / "whole", tmp_path / "divided"
     flags = [*TUNED, "--runs_at_once=1"]
-    assert call(*flags, f"--sweep_dir={whole}") == 0
+    assert call(*flags, f"--output_dir={whole}") == 0
     for shard, message in (("0/2", "submit them again"), ("1/2", "have 1 test run left"), ("0/2", "")):
         assert not (divided / "tested.csv").exists()
-        assert call(*flags, f"--sweep_dir={divided}", f"--shard={shard}") == 0
+        assert call(*flags, f"--output_dir={divided}", f"--shard={shard}") == 0
         assert message in capsys.readouterr().err
     for name in ("selection.csv", "tested.csv", "results.csv"):
         assert (divided / name).read_bytes() == (whole / name).read_bytes()
@@ -183,7 +183,7 @@ def test_independent_runs_call_no_collective(tmp_path, monkeypatch):
     for name in ("process_allgather", "broadcast_one_to_all", "sync_global_devices"):
         monkeypatch.setattr(multihost_utils, name, mock.Mock(side_effect=AssertionError(name)))
     flags = ["--autotune", "--device_chunk=2", "--checkpoint_minutes=1e-9", "--shard=0/2"]
-    assert call(*TINY, *flags, f"--sweep_dir={tmp_path}") == 0
+    assert call(*TINY, *flags, f"--output_dir={tmp_path}") == 0
     assert len(pd.read_csv(tmp_path / "results.csv")) == 3
 
 

@@ -191,12 +191,12 @@ def test_cells_that_differ_in_numbers_and_seeds_alone_are_one_program():
         (["--target_accuracy=70"], "numbers in (0, 1]"),
         (["--devices=4,2000"], "run devices=2000: 1078 private examples are too few"),
         (["--precision=float32,tf32"], "only available on GPUs and TPUs"),
-        (["--sweep_dir=~nosuchuser/x"], "sweep_dir"),
+        (["--output_dir=~nosuchuser/x"], "output_dir"),
     ],
 )
 def test_mistakes_are_one_line_and_leave_nothing(tmp_path, capsys, flags, message):
     out = tmp_path / "sweep"
-    assert call(*TINY, f"--sweep_dir={out}", *flags) == 2
+    assert call(*TINY, f"--output_dir={out}", *flags) == 2
     assert message in one_line(capsys)
     assert not out.exists()
 
@@ -205,7 +205,7 @@ def test_mistakes_are_one_line_and_leave_nothing(tmp_path, capsys, flags, messag
 def finished(tmp_path_factory):
     """A small finished sweep; copy it before you change it."""
     out = tmp_path_factory.mktemp("finished") / "sweep"
-    assert call(*SMALL, f"--sweep_dir={out}") == 0
+    assert call(*SMALL, f"--output_dir={out}") == 0
     return out
 
 
@@ -218,7 +218,7 @@ def test_a_repeated_command_restores_truncated_tables(tmp_path, finished):
     out = copied(finished, tmp_path)
     for table in out.glob("*.csv"):
         table.write_bytes(table.read_bytes()[:3])
-    assert call(*SMALL, f"--sweep_dir={out}") == 0
+    assert call(*SMALL, f"--output_dir={out}") == 0
     for name in ("results.csv", "failures.csv"):
         assert (out / name).read_bytes() == (finished / name).read_bytes()
     assert pd.read_csv(out / "timings.csv").cell.equals(pd.read_csv(finished / "timings.csv").cell)
@@ -235,11 +235,11 @@ def test_another_sweep_is_not_mixed_in(tmp_path, capsys, finished):
         (["--learning_rate=0.2"], "learning_rate=0.0, here 0.2"),
         ([f"--dataset={table}"], f"here {table}; name a new folder"),  # without the settings that only tables use
     ):
-        assert call(*SMALL, f"--sweep_dir={out}", *flags) == 2
+        assert call(*SMALL, f"--output_dir={out}", *flags) == 2
         error = one_line(capsys)
         assert "holds another sweep" in error
         assert message in error
-    assert call(*SMALL, f"--sweep_dir={out}", "--seeds=2") == 2
+    assert call(*SMALL, f"--output_dir={out}", "--seeds=2") == 2
     assert "has 4 runs that this sweep leaves out" in capsys.readouterr().err
     assert files(out) == before
 
@@ -257,7 +257,7 @@ def test_a_sweep_of_an_earlier_version_goes_on_and_may_grow(tmp_path, capsys, fi
     (out / "sweep.json").write_text(json.dumps({**plan, "cells": cells}), "utf-8")
     stamps = {cell: cell.stat().st_mtime_ns for cell in (out / "cells").iterdir()}
     more = ["--algorithm=local,dsgd,local", "--devices=4,6,6"]
-    assert call(*SMALL, *more, f"--sweep_dir={out}") == 0
+    assert call(*SMALL, *more, f"--output_dir={out}") == 0
     printed = capsys.readouterr()
     assert "12 runs; 8 done" in printed.out
     assert printed.err.count(" runs, about ") == 3  # the last line has no time left
@@ -275,7 +275,7 @@ def test_a_file_that_changes_is_not_mixed_in(tmp_path, capsys):
     tests.write_text("0 1:0.5\n1 2:0.5\n", "utf-8")
     edges.write_text("0 1\n1 2\n2 3\n", "utf-8")
     out = tmp_path / "sweep"
-    flags = [*TINY, "--algorithm=dsgd", f"--dataset={data}", f"--topology=edges:{edges}", f"--sweep_dir={out}"]
+    flags = [*TINY, "--algorithm=dsgd", f"--dataset={data}", f"--topology=edges:{edges}", f"--output_dir={out}"]
     assert call(*flags) == 0
     before = files(out)
     for path, line in ((data, "1 2:3\n"), (tests, "1 1:0.7\n"), (edges, "3 0\n")):
@@ -295,7 +295,7 @@ def test_seeds_of_a_table_are_splits_of_one_file(tmp_path):
     table, out = tmp_path / "table.csv", tmp_path / "sweep"
     table.write_text("a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100)), "utf-8")
     flags = [f"--dataset={table}", "--target_column=b", "--devices=4", "--models=linear", "--rounds=2", "--seeds=2"]
-    assert call(*flags, "--algorithm=local", "--eval_every=2", f"--sweep_dir={out}") == 0
+    assert call(*flags, "--algorithm=local", "--eval_every=2", f"--output_dir={out}") == 0
     assert len(list((out / "cells").iterdir())) == 2
 
 
@@ -303,9 +303,9 @@ def test_a_folder_of_something_else_is_left_alone(tmp_path, capsys):
     out = tmp_path / "sweep"
     out.mkdir()
     (out / "mine.txt").write_text("precious", "utf-8")
-    assert call(*TINY, f"--sweep_dir={out}") == 2
+    assert call(*TINY, f"--output_dir={out}") == 2
     assert "something other than a sweep" in capsys.readouterr().err
-    assert call(*TINY, f"--sweep_dir={out / 'mine.txt'}") == 2
+    assert call(*TINY, f"--output_dir={out / 'mine.txt'}") == 2
     assert "is a file" in capsys.readouterr().err
     assert files(out) == {out / "mine.txt": b"precious"}
 
@@ -329,10 +329,10 @@ def test_a_half_written_file_is_moved_aside_and_written_anew(tmp_path, capsys, f
     path = next(out.rglob(name))
     path.write_bytes(damaged := cut(path.read_bytes()))
     before = files(out)
-    assert call(*SMALL, "--devices=3", f"--sweep_dir={out}") == 2
+    assert call(*SMALL, "--devices=3", f"--output_dir={out}") == 2
     assert files(out) == before
     capsys.readouterr()
-    assert call(*SMALL, f"--sweep_dir={out}") == 0
+    assert call(*SMALL, f"--output_dir={out}") == 0
     assert re.search(f"{re.escape(str(path.parent))}' (is|was) damaged", capsys.readouterr().err)
     assert damaged in files(out / "damaged").values()
     assert (out / "results.csv").read_bytes() == results
@@ -353,14 +353,14 @@ def test_a_full_disk_ends_the_sweep_with_one_line_and_whole_cells(tmp_path, caps
 
     keep = files_module.write_and_sync
     monkeypatch.setattr(files_module, "write_and_sync", write)
-    assert call(*SMALL, f"--sweep_dir={out}") == 2
+    assert call(*SMALL, f"--output_dir={out}") == 2
     error = capsys.readouterr().err
     assert "No space left" in error.splitlines()[-1]
     stored = list((out / "cells").iterdir())
     assert len(stored) == 4 + 2
     assert all({path.name for path in cell.iterdir()} == KEPT for cell in stored)
     monkeypatch.setattr(files_module, "write_and_sync", keep)
-    assert call(*SMALL, f"--sweep_dir={out}") == 0
+    assert call(*SMALL, f"--output_dir={out}") == 0
     assert (out / "results.csv").read_bytes() == (finished / "results.csv").read_bytes()
 
 
@@ -394,7 +394,7 @@ def test_numbers_are_data_of_one_program_and_give_those_of_single_runs(tmp_path,
     monkeypatch.setattr(experiment, "Simulation", Counted)
     out = tmp_path / "sweep"
     lists = ["--learning_rate=0.05,0.3", "--distillation_weight=1,10", "--consensus_step_size=0.2,0.5", "--seeds=2"]
-    assert call(*TINY, *lists, f"--sweep_dir={out}") == 0
+    assert call(*TINY, *lists, f"--output_dir={out}") == 0
     assert len(made) == len(jax.local_devices())
     results = pd.read_csv(out / "results.csv")
     last = results[results["round"] == 4]
@@ -450,7 +450,7 @@ def test_one_table_with_a_row_per_evaluation_and_a_column_per_flag(finished):
 @pytest.mark.slow
 def test_a_second_start_does_nothing(tmp_path, capsys, finished):
     out = copied(finished, tmp_path)
-    assert call(*SMALL, f"--sweep_dir={out}") == 0
+    assert call(*SMALL, f"--output_dir={out}") == 0
     assert "8 done" in capsys.readouterr().out
     assert (out / "results.csv").read_bytes() == (finished / "results.csv").read_bytes()
 
@@ -472,7 +472,7 @@ def test_texts_of_users_are_no_formulas_in_spreadsheets(tmp_path):
 @pytest.mark.second_tier("integration")
 def test_a_cell_that_fails_is_recorded_and_the_rest_go_on(tmp_path, capsys, monkeypatch):
     out = tmp_path / "sweep"
-    flags = [*TINY, "--models=mlp", "--rounds=40", "--eval_every=20", "--algorithm=local,dsgd", f"--sweep_dir={out}"]
+    flags = [*TINY, "--models=mlp", "--rounds=40", "--eval_every=20", "--algorithm=local,dsgd", f"--output_dir={out}"]
     run = ddjax.iterate
 
     def sometimes(simulation, **arguments):
@@ -509,7 +509,7 @@ def test_scalars_for_tensorboard(tmp_path):
 
     out, run = tmp_path / "sweep", tmp_path / "run"
     flags = [*TINY, "--algorithm=local", "--tensorboard"]
-    assert call(*flags, f"--sweep_dir={out}") == 0
+    assert call(*flags, f"--output_dir={out}") == 0
     assert call_train(*flags, f"--output_dir={run}") == 0
     (cell,) = (out / "tensorboard").iterdir()
     for folder, table in ((cell, out / "results.csv"), (run / "tensorboard", run / "metrics.csv")):
@@ -527,7 +527,7 @@ def test_tensorboard_and_names_that_are_not_utf8(tmp_path, capsys):
     """Python stores the byte 0xfc of a name in latin-1 as U+DCFC."""
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    for command, flag in ((call, "sweep_dir"), (call_train, "output_dir")):
+    for command, flag in ((call, "output_dir"), (call_train, "output_dir")):
         assert command(*TINY, "--tensorboard", f"--{flag}={tmp_path}/pr\udcfcfung") == 2
         assert re.search(r"folder .*pr\\udcfcfung.* not UTF-8", capsys.readouterr().err)
     assert not list(tmp_path.iterdir())
@@ -541,7 +541,7 @@ def test_tensorboard_and_names_that_are_not_utf8(tmp_path, capsys):
 
 def test_missing_tensorboard_is_said_before_anything_runs(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    assert call(*TINY, "--tensorboard", f"--sweep_dir={tmp_path / 'sweep'}") == 2
+    assert call(*TINY, "--tensorboard", f"--output_dir={tmp_path / 'sweep'}") == 2
     assert 'pip install ".[tensorboard]"' in capsys.readouterr().err
     assert not (tmp_path / "sweep").exists()
 

@@ -52,13 +52,13 @@ def read_results(folder):
 @pytest.mark.usefixtures("fresh_programs")
 def test_a_sweep_continues_within_its_runs_with_identical_results(tmp_path, capsys, flags, code):
     whole, cut = tmp_path / "whole", tmp_path / "cut"
-    assert call(*flags, f"--sweep_dir={whole}") == code
+    assert call(*flags, f"--output_dir={whole}") == code
     assert not (whole / "unfinished").exists()
     for round, number in ((4, signal.SIGUSR1), (6, signal.SIGTERM), (2, signal.SIGTERM))[: 2 + bool(code)]:
         with pytest.MonkeyPatch.context() as patch:
             signal_at(patch, round, number)
-            assert call(*flags, f"--sweep_dir={cut}") == 128 + number
-    assert call(*flags, f"--sweep_dir={cut}") == code
+            assert call(*flags, f"--output_dir={cut}") == 128 + number
+    assert call(*flags, f"--output_dir={cut}") == code
     errors = capsys.readouterr().err
     assert "resumed at round 4" in errors
     assert "resumed at round 6" in errors
@@ -79,16 +79,16 @@ def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path
         return is_saved
 
     monkeypatch.setattr(checkpoints.BatchCheckpoints, "save", save_and_copy)
-    call(*flags, f"--sweep_dir={whole}")
+    call(*flags, f"--output_dir={whole}")
     assert not killed.exists()
-    call(*flags, f"--sweep_dir={saving}", "--checkpoint_minutes=1e-9")
+    call(*flags, f"--output_dir={saving}", "--checkpoint_minutes=1e-9")
     damaged = shutil.copytree(killed, tmp_path / "damaged")
-    call(*flags, f"--sweep_dir={killed}")
+    call(*flags, f"--output_dir={killed}")
     assert "resumed at round 5" in capsys.readouterr().err
     assert read_results(killed) == read_results(saving) == read_results(whole)
     if flags is TINY:
         next(damaged.glob("unfinished/*/checkpoints/5/progress/metadata")).write_text("{", "utf-8")
-        call(*flags, f"--sweep_dir={damaged}")
+        call(*flags, f"--output_dir={damaged}")
         assert re.search("(?s)is damaged.*resumed at round 4", capsys.readouterr().err)
         assert read_results(damaged) == read_results(whole)
 
@@ -99,19 +99,19 @@ def test_a_sweep_that_grows_continues_its_checkpoints(tmp_path, capsys):
     flags = [*TINY, "--runs_at_once=3", "--learning_rate=0.3,0.1,0.2"]
     with pytest.MonkeyPatch.context() as patch:
         signal_at(patch, 4)
-        assert call(*flags, "--learning_rate=0.1,0.2", f"--sweep_dir={cut}") == 143
+        assert call(*flags, "--learning_rate=0.1,0.2", f"--output_dir={cut}") == 143
     shutil.copytree(cut, narrow)
     capsys.readouterr()
     assert status.main(["status", str(cut)]) == 0
     assert len(re.findall(r"unfinished +round 4/9 ", capsys.readouterr().out)) == 2
     for shard in ("1/2", "0/2"):
-        assert call(*flags, f"--sweep_dir={cut}", f"--shard={shard}") == 0
+        assert call(*flags, f"--output_dir={cut}", f"--shard={shard}") == 0
     assert "learning_rate=0.1 and 1 more: resumed at round 4" in capsys.readouterr().err
     assert not (cut / "unfinished").exists()
-    assert call(*flags, f"--sweep_dir={whole}") == 0
+    assert call(*flags, f"--output_dir={whole}") == 0
     tables = [pd.read_csv(folder / "results.csv") for folder in (cut, whole)]
     pd.testing.assert_frame_equal(*tables, rtol=1e-4)  # other batches round differently
-    assert call(*flags, "--runs_at_once=1", f"--sweep_dir={narrow}") == 0
+    assert call(*flags, "--runs_at_once=1", f"--output_dir={narrow}") == 0
     assert "so they begin again" in capsys.readouterr().err
 
 
@@ -132,7 +132,7 @@ def test_a_checkpoint_of_other_data_is_refused_and_kept(tmp_path, capsys, monkey
     monkeypatch.chdir(tmp_path)
     text = "a,b\n" + "".join(f"{i % 7},{'xy'[i % 2]}\n" for i in range(100))
     Path("table.csv").write_text(text, "utf-8")
-    flags = [*TINY, "--dataset=table.csv", "--target_column=b", "--sweep_dir=sweep"]
+    flags = [*TINY, "--dataset=table.csv", "--target_column=b", "--output_dir=sweep"]
     with monkeypatch.context() as patch:
         signal_at(patch, 4)
         assert call(*flags) == 143

@@ -113,7 +113,7 @@ def runs() -> Iterator[tuple[str, str, str]]:
         "natural": "--dataset=synthetic_classification --partition=natural",
         "chunk": "--device_chunk=4",
         "fraction": "--algorithm=gossip --message_fraction=0.3",
-        "clients": "--algorithm=fedavg --client_fraction=0.5 --local_epochs=1",
+        "clients": "--algorithm=fedavg --participation=0.5 --local_epochs=1",
         "threshold": "--algorithm=dynamic_averaging --divergence_threshold=0.01 --check_every=1",
         "choco-step": "--algorithm=choco --choco_step_size=0.2 --compressor=top_k:0.2",
         "server_distillation-uint8": "--algorithm=server_distillation --compressor=uint8",
@@ -185,8 +185,7 @@ def record(checkout: Path, folder: Path, output: Path, run: tuple[str, str, str]
     """Do one run and keep its tables; return what went wrong, if anything did."""
     name, script, flags = run
     target = folder / name.replace(":", "_").replace("+", "_")
-    where = "--sweep_dir" if script == "sweep" else "--output_dir"
-    command = [sys.executable, str(checkout / "scripts" / f"{script}.py"), *flags.split(), f"{where}={target}"]
+    command = [sys.executable, str(checkout / "scripts" / f"{script}.py"), *flags.split(), f"--output_dir={target}"]
     environment = os.environ | {"PYTHONPATH": str(checkout)}  # takes precedence over the installed package
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:

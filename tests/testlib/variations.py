@@ -83,7 +83,7 @@ VARIATIONS = {
     "training_rates": ("2:2", {}),
     "link_rates": ("2:2", {}),
     "clock": ("lan", {}),
-    "liars": ("flip:0.25", {}),
+    "byzantine": ("flip:0.25", {}),
     "mixing": ("median", {}),
     "parameter_mixing": ("median", {"parameters_every": 1}),
     "compressor": ("uint8", {}),

@@ -106,8 +106,7 @@ def _add_operations(entry: AlgorithmEntry, method: Method, operations: frozenset
     if "mix" in operations:
         uses += ON_GRAPH
     if "participants" in operations:
-        settings["_participation"] = "client_fraction"
-        uses.append("participation")
+        settings["_participation"] = "participation"
     build = _bind_method(method._replace(operations=operations))
     return dataclasses.replace(entry, build=build, settings=settings, uses=tuple(uses))
 

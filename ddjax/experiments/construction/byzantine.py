@@ -99,7 +99,7 @@ def count_byzantine_devices(settings: Settings) -> int:
     Raises:
       InputError: a positive fraction rounds to zero devices.
     """
-    fraction = ATTACKS.parse(settings.liars).arguments[0] if settings.liars else 0
+    fraction = ATTACKS.parse(settings.byzantine).arguments[0] if settings.byzantine else 0
     count = round(fraction * settings.devices)
     if fraction and not count:
         raise InputError(
@@ -116,4 +116,4 @@ def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
     if not (count := count_byzantine_devices(settings)):
         return ALL_HONEST
     drawn = draw_without_replacement(jax.random.key(seed), settings.devices, count)
-    return ThreatModel(jnp.ones(settings.devices, bool).at[drawn].set(False), settings.liars)
+    return ThreatModel(jnp.ones(settings.devices, bool).at[drawn].set(False), settings.byzantine)

@@ -614,7 +614,7 @@ def load_reference_labels(experiment: Experiment) -> np.ndarray:
 def _runs_users_code(settings: Settings) -> bool:
     """Return whether a round runs an algorithm, a mixer, an attack, a compressor or another rule of the user's."""
     fields = builtin_fields(Settings)
-    names = ("algorithm", "consensus", "mixing", "liars", "compressor", "client_selection")
+    names = ("algorithm", "consensus", "mixing", "byzantine", "compressor", "client_selection")
     specs = [(cast(Registry, fields[name].registry), spec) for name in names if (spec := getattr(settings, name))]
     if bound_objects(settings.compressor):  # which may stand behind `per_layer`
         return True

@@ -111,7 +111,7 @@ def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
     if _exchanges_parameters(resolved):
         defaults = _mixer_defaults("parameters", for_parameters(settings))
         values[entry.parameter_mixer] = filled(defaults.keys() & names, defaults)
-    if settings.liars:
+    if settings.byzantine:
         values["seed"] = settings.seed  # which determines the devices that lie
     return values
 
@@ -308,7 +308,7 @@ def build_population(
             distillation_weight=values["distillation_weight"],
             divergence=task.divergence(settings.divergence),
             temperature=values["temperature"],
-            prior_adjustment=settings.prior_adjustment,
+            logit_adjustment=settings.logit_adjustment,
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
             protected="epsilon" in resolved.used,
         )
@@ -389,7 +389,7 @@ def _build_server_receiver(resolved: ResolvedSettings, senders: ThreatModel) -> 
     spec = settings.mixing
     mixing = MIXERS.parse(spec)
     rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in used else None
-    num_clients = count_from_fraction(min(settings.client_fraction, settings.participation), settings.devices)
+    num_clients = count_from_fraction(min(settings.sampled_fraction, settings.participation), settings.devices)
     fewest = mixing.entry.fewest(*mixing.arguments)
     if rule and entry.sends and num_clients < fewest:
         raise InputError(f"--mixing={spec} needs at least {fewest} devices in a round, but got {num_clients}")
@@ -519,7 +519,7 @@ def _factory_arguments(
             value = _schedule_rates_by_round(settings, value, steps)
         elif name == "consensus_step_size":
             value = _build_step_sizes(settings, name, value)
-        elif name == "client_fraction":
+        elif name == "participation" and entry.samples_clients:
             value = servers.drawn_fraction(settings)
         elif name == "update_clipping_norm" and parameter == "aggregate":
             value = servers.build_clipping(settings)
@@ -559,7 +559,7 @@ def _supply_server_options(
     """Build the features that `build_fedavg` applies although the algorithm's function has no parameters for them."""
     settings, names = resolved.settings, resolved.entry.supplied
     return ServerOptions(
-        servers.drawn_fraction(settings) if "client_fraction" in names else 1.0,
+        servers.drawn_fraction(settings) if "participation" in names else 1.0,
         _build_compressor(settings.compressor) if "compressor" in names else None,
         build_configured_server_optimizer(settings, values, server_tree) if "server_optimizer" in names else None,
         servers.build_clipping(settings) if "update_clipping_norm" in names else None,

@@ -42,7 +42,7 @@ def fit_mesh_to_work(
 def count_training_devices(resolved: ResolvedSettings) -> int:
     """Return the number of devices whose local training a round computes."""
     _, settings, used = resolved
-    samples_clients = settings.client_fraction < 1 or "concurrency" in used
+    samples_clients = settings.sampled_fraction < 1 or "concurrency" in used
     return count_senders(resolved) if samples_clients else settings.devices
 
 

@@ -146,7 +146,7 @@ def _check_settings(settings: Settings, facts: Any) -> None:
         _add_note(facts, "--augment leaves the targets as they are, so they must not be coordinates in the image")
     if settings.position_mask and not settings.loss_function:
         raise InputError("--position_mask is for outputs [B, …, K] with positions, which need your own --loss")
-    if settings.loss_function and settings.prior_adjustment:
+    if settings.loss_function and settings.logit_adjustment:
         raise InputError(
             "--logit_adjustment changes ddjax's cross-entropy, which --loss replaces; leave out one of them"
         )

@@ -13,13 +13,13 @@ from ddjax.types import Algorithm
 
 def count_clients(settings: Settings) -> tuple[int, int]:
     """Return how many client updates a server waits for in a round, and how many devices it samples to get them."""
-    awaited = count_from_fraction(settings.client_fraction, settings.devices)
+    awaited = count_from_fraction(settings.sampled_fraction, settings.devices)
     return awaited, min(math.ceil(awaited * (1 + settings.over_selection) - 1e-9), settings.devices)
 
 
 def drawn_fraction(settings: Settings) -> float:
     """Return the fraction of the devices that a server samples, including the extra devices for over-selection."""
-    return count_clients(settings)[1] / settings.devices if settings.over_selection else settings.client_fraction
+    return count_clients(settings)[1] / settings.devices if settings.over_selection else settings.sampled_fraction
 
 
 def client_noise_multiplier(settings: Settings) -> float | None:

@@ -73,7 +73,7 @@ def _outline_consensus(resolved: ResolvedSettings, problem: Problem, population:
 def stage_order(resolved: ResolvedSettings, rule: RuleOutline | None = None) -> tuple[str, ...]:
     """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
     entry = resolved.entry
-    if "client_fraction" in entry.names or entry.traits & {"reference_at_server", "server_first"}:
+    if entry.samples_clients or entry.traits & {"reference_at_server", "server_first"}:
         return SERVER_FIRST
     # Steps before the first exchange are an option only where the exchange precedes the local steps.
     first = "warmup_steps" in entry.names or (rule and rule.mixes_first)

@@ -332,7 +332,7 @@ def plot_partition(figure: Path, run: Path) -> None:
     if name in PARTITIONS and "dirichlet_alpha" in PARTITIONS[name].uses:
         title += f", alpha {flags['dirichlet_alpha']:g}"
     title = shorten_label(title, 70)
-    if (attack := flags["liars"].partition(":")[0]) in ATTACKS and ATTACKS[attack].relabel:
+    if (attack := flags["byzantine"].partition(":")[0]) in ATTACKS and ATTACKS[attack].relabel:
         title += f"\nwith the false labels of the Byzantine devices ({attack})"
     _write_figure(figure, render_partition(run / "partition.csv", title, extension))
 

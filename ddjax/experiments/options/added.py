@@ -5,7 +5,7 @@ import sys
 
 from ddjax.data import ReadOptions, SplitOptions
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import ADDED_SECTION, ESTABLISHED_NAMES, builtin_fields, stored_name
+from ddjax.experiments.options.fields import ADDED_SECTION, FLAG_NAMES, builtin_fields, stored_name
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.parameters import ADDED_SETTINGS, make_field
 from ddjax.experiments.options.settings import Settings
@@ -71,6 +71,6 @@ def add_setting(
 
 def check_parameter_name(name: str) -> None:
     """Raise `InputError` if a name is that of a method of `Settings`, or of an option of the data or a measurement."""
-    options = {*ReadOptions._fields, *SplitOptions._fields, *MEASUREMENTS, *ESTABLISHED_NAMES.values()}
+    options = {*ReadOptions._fields, *SplitOptions._fields, *MEASUREMENTS, *FLAG_NAMES.values()}
     if name not in builtin_fields(Settings) and (hasattr(Settings, name) or name in options):
         raise InputError(f"ddjax {__version__} uses the name {name!r} for an option or a column; rename your setting")

@@ -23,7 +23,7 @@ def is_in_force(name: str, value: Any) -> bool:
     text = "" if value is None else str(value)
     neutral = _FIELDS[name].neutral
     try:
-        number = float(text.split(":")[1] if name == "liars" else text)
+        number = float(text.split(":")[1] if name == "byzantine" else text)
     except (ValueError, IndexError):
         return text not in ("", "none", neutral)
     return number != (neutral or 0)
@@ -36,7 +36,7 @@ def is_immune(algorithm: str, name: str, value: Any) -> bool:
     """
     if algorithm != "local":
         return False
-    if name != "liars":
+    if name != "byzantine":
         return _FIELDS[name].concerns_messages
     try:
         attack = ATTACKS.parse(value).entry
@@ -61,10 +61,8 @@ def find_withheld(runs: Sequence[Mapping[str, Any]], names: Collection[str]) -> 
     for name in filter({*ABSENT, *TRAINING}.__contains__, names):
         having = [run for run in runs if run.get(name) not in (None, "")]
         values = {str(run[name]) for run in having} - {str(_FIELDS[name].default)}
-        alternative = _FIELDS[name].excludes
-        users = having + [run for run in runs if run.get(alternative) not in (None, "", 0, "0")]
         lacking = dict.fromkeys(run["algorithm"] for run in runs)
-        for run in users:
+        for run in having:
             lacking.pop(run["algorithm"], None)
         withheld[name] = [
             algorithm

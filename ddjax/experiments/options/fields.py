@@ -48,13 +48,13 @@ ALTERED = {
     "steps": "Devices train with DP-SGD.",
 }
 
-# Stored name of a setting → its name in the literature, which users type. Files and columns keep the stored name.
-ESTABLISHED_NAMES = {"liars": "byzantine", "prior_adjustment": "logit_adjustment", "loss_function": "loss"}
+# Name of a setting → its flag, where they differ. In tables, the column `loss` has the training loss.
+FLAG_NAMES = {"loss_function": "loss"}
 
 
 def stored_name(name: str) -> str:
-    """Return the name under which a setting is stored, such as `liars` for the flag `byzantine`."""
-    return next((stored for stored, established in ESTABLISHED_NAMES.items() if established == name), name)
+    """Return the name that a flag has in `Settings`, in records and in tables."""
+    return next((stored for stored, flag in FLAG_NAMES.items() if flag == name), name)
 
 
 class Deferred(str):
@@ -89,10 +89,8 @@ class Field:
       sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
       alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
         can invalidate post-training measurements. Empty for most settings.
-      excludes: name of an alternative setting. A grid that gives this setting drops the shared value of the other.
       yields: whether a parameter of an algorithm may take this name even in a run that could use the setting, which
         then keeps its default. Settings with common names that are added after a release need this.
-      is_output_dir: whether the flag `--output_dir` stands for this setting, which has another name.
       is_main: whether most runs need the setting, so that the short `--help` shows it.
       separator: character that joins the parts of a value, if Python may give them as a list.
       names_files: whether a value can name files, which the workers of a cluster must then have.
@@ -133,9 +131,7 @@ class Field:
     shared: bool = False
     sweep: Sweep = Sweep.LIST
     alters: str = ""
-    excludes: str = ""
     yields: bool = False
-    is_output_dir: bool = False
     is_main: bool = False
     separator: str = ""
     names_files: bool = False
@@ -160,8 +156,8 @@ class Field:
 
     @property
     def flag(self) -> str:
-        """Name of the setting's flag and keyword; the stored `name` is accepted as an alias."""
-        return ESTABLISHED_NAMES.get(self.name, self.name)
+        """Name of the setting's flag and keyword."""
+        return FLAG_NAMES.get(self.name, self.name)
 
     @property
     def choices(self) -> str:

@@ -14,7 +14,7 @@ from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.added import check_parameter_name
 from ddjax.experiments.options.conditions import BINDING, escapes_condition
-from ddjax.experiments.options.fields import ADDED_SECTION, ESTABLISHED_NAMES, Field, Role, builtin_fields
+from ddjax.experiments.options.fields import ADDED_SECTION, FLAG_NAMES, Field, Role, builtin_fields
 from ddjax.experiments.options.measurements import measurement_conflicts
 from ddjax.experiments.options.parameters import (
     ADDED_SETTINGS,
@@ -155,9 +155,8 @@ def _derive_implied_values(entry: AlgorithmEntry, settings: Settings, effective:
         effective = dataclasses.replace(effective, mixing="server" if has_absences else "tree")
     if "server_optimizer" in entry.supplied and not effective.server_learning_rate:
         effective = dataclasses.replace(effective, server_learning_rate=default_server_learning_rate(effective))
-    server_draws_devices = "client_fraction" in (*entry.taken, *entry.supplied)
-    if server_draws_devices and settings.participation < 1:
-        effective = dataclasses.replace(effective, client_fraction=settings.participation, participation=1.0)
+    if entry.samples_clients and settings.participation < 1:
+        effective = dataclasses.replace(effective, sampled_fraction=settings.participation, participation=1.0)
     if "client_epsilon" in entry.names and settings.client_epsilon and not settings.update_clipping_norm:
         effective = dataclasses.replace(effective, update_clipping_norm=1.0)
     if is_timed(entry, settings) and not settings.clock:
@@ -364,8 +363,6 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
     if "asynchronous" in resolved.entry.traits and settings.participation < 1:
         remedy = "; --concurrency limits how many train at a time" if "concurrency" in resolved.used else ""
         yield f"--participation does not work with {settings.algorithm}, whose devices share no rounds{remedy}"
-    if settings.client_fraction < 1 and settings.participation < 1:
-        yield "give --participation or --client_fraction, not both"
     if settings.message_delay and settings.parameters_every:
         yield "give --message_delay or --parameters_every, not both: parameters are stored only when sent"
     if "server_optimizer" in resolved.used and has_own_learning_rate(settings.server_optimizer):
@@ -378,7 +375,7 @@ def _find_conflicts(resolved: ResolvedSettings, settings: Settings) -> Iterator[
         yield "--polyak_limit must know the length of a step, so it needs SGD, with or without momentum"
     for name, reason in resolved.entry.refuses.items():
         if getattr(settings, name):
-            yield f"--{ESTABLISHED_NAMES.get(name, name)} does not work with {settings.algorithm}, because {reason}"
+            yield f"--{FLAG_NAMES.get(name, name)} does not work with {settings.algorithm}, because {reason}"
     for key, field in select_parameters(settings).items():
         if key in resolved.used and getattr(settings, key) is None:
             owners = (entry.name for entry, _ in list_selected_entries(vars(settings)) if field.name in entry.declared)
@@ -427,12 +424,12 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
             yield f"--clock={settings.clock}: simulated time decides what this run learns, so it takes one profile"
         if reason := entry.refuses.get("clock"):
             yield f"a deadline or over-selection does not work with {settings.algorithm}, because {reason}"
-        if settings.over_selection and settings.client_fraction == 1:
+        if settings.over_selection and settings.sampled_fraction == 1:
             yield "--over_selection draws additional devices, so it needs --participation below 1"
-    attack = ATTACKS.parse(settings.liars).entry if settings.liars and "liars" in used else None
+    attack = ATTACKS.parse(settings.byzantine).entry if settings.byzantine and "byzantine" in used else None
     if attack and attack.fewest > (senders := count_senders(resolved)):
         yield (
-            f"--byzantine={settings.liars} imitates the honest messages of the same round, so it needs {attack.fewest} "
+            f"--byzantine={settings.byzantine} imitates the honest messages of the same round, so it needs {attack.fewest} "
             f"senders in a round, but {settings.algorithm} has {senders}"
         )
     if "client_epsilon" in used and settings.client_epsilon:
@@ -451,7 +448,7 @@ def count_senders(resolved: ResolvedSettings) -> int:
     entry, settings, used = resolved
     if "asynchronous" in entry.traits:
         return settings.buffer_size if "buffer_size" in used else 1
-    return count_from_fraction(settings.client_fraction, settings.devices)
+    return count_from_fraction(settings.sampled_fraction, settings.devices)
 
 
 def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:

@@ -3,7 +3,7 @@
 import dataclasses
 import math
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
@@ -60,7 +60,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
         inherited = frozenset[str]()
         is_copy = "added" in keywords  # as by `dataclasses.replace`, which passes every field
         added = dict(keywords.pop("added", ()))
-        of_stored_work = {name: keywords.pop(name) for name in keywords.keys() & {"split_options", "_conventions"}}
+        derived = {name: keywords.pop(name) for name in keywords.keys() & list_derived_fields(cls)} if is_copy else {}
         is_registered = str(keywords.get("algorithm", cls.algorithm)).partition(":")[0] in ALGORITHMS
         if keywords.keys() - builtin.keys() or not (is_copy or is_registered):
             include_named_files(keywords)  # they may add parameters
@@ -80,7 +80,7 @@ def _accept_keywords_of_train(cls: Any) -> Any:
                 added |= {} if is_copy and value is builtin[field.name].default else {key: value}
         added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
         added = {name: value for name, value in added.items() if value is not None}
-        construct(self, **keywords, added=tuple(sorted(added.items())), **of_stored_work)
+        construct(self, **keywords, added=tuple(sorted(added.items())), **derived)
         object.__setattr__(self, "_present", names)
         object.__setattr__(self, "_inherited", inherited)
 
@@ -467,7 +467,6 @@ class Settings:
         1.0,
         "Partial participation: fraction of the devices that take part in a round, drawn anew in each round. The "
         "others neither train nor send.",
-        excludes="client_fraction",
         kw_only=True,
         minimum=0,
         maximum=1,
@@ -507,7 +506,7 @@ class Settings:
         names_files=True,
         blank_is_value=True,
     )
-    liars: str = _network(
+    byzantine: str = _network(
         "",
         "Attack and fraction of the Byzantine devices, as in flip:0.2 for sign flipping by 20 % of the devices. "
         "Default: none.",
@@ -616,16 +615,6 @@ class Settings:
         concerns_messages=True,
         displaces=("consensus",),
         takes_sparse=True,
-    )
-    client_fraction: float = _mixing(
-        1.0,
-        "Fraction of the devices that a server samples in a round; an earlier name of --participation.",
-        excludes="participation",
-        minimum=0,
-        maximum=1,
-        positive=True,
-        absence="no partial participation",
-        neutral=1,
     )
     proximal_weight: float = _weight(
         0.1,
@@ -1024,7 +1013,7 @@ class Settings:
         separator="+",
         blank_is_value=True,
     )
-    prior_adjustment: float = _training(
+    logit_adjustment: float = _training(
         0.0,
         "τ: strength of logit adjustment, a remedy for label skew. The private loss adds τ times the logarithms of a "
         "device's class frequencies to the logits, so that the model does not learn the local class imbalance; 1 "
@@ -1271,6 +1260,8 @@ class Settings:
     # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
     # included the file that declares them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
+    # The `participation` of an algorithm that samples its clients itself; `resolve_settings` moves it here.
+    sampled_fraction: float = dataclasses.field(default=1.0, kw_only=True, repr=False)
     # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start.
     split_options: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True, repr=False)
     _conventions: Conventions = dataclasses.field(default=Conventions(), kw_only=True, repr=False)
@@ -1353,6 +1344,12 @@ class ObjectiveSettings(Settings):
 def select_fields(read: Callable[[Field], T]) -> dict[str, T]:
     """Return name → `read(field)` for the built-in settings for which that is true or not empty."""
     return {name: value for name, field in builtin_fields(Settings).items() if (value := read(field))}
+
+
+@cache
+def list_derived_fields(settings: type) -> frozenset[str]:
+    """Return the names of the fields that ddjax fills in, and that are therefore no flags or keywords."""
+    return frozenset(field.name for field in dataclasses.fields(settings) if not field.metadata) - {"added"}
 
 
 def get_conventions(settings: Settings) -> Conventions:

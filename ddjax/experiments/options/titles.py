@@ -7,7 +7,7 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS
 from ddjax.data.patterns import is_pattern
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import ESTABLISHED_NAMES, builtin_fields
+from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields
 from ddjax.experiments.options.grids import LABEL
 from ddjax.experiments.options.settings import Settings, select_fields
 from ddjax.mixing import COMPRESSORS
@@ -63,7 +63,7 @@ def _title_part(text: str) -> str:
     title = _title_component(registry, value)
     if title and name == next(setting for setting in _REGISTRIES if _REGISTRIES[setting] is registry):
         return title
-    return value_title(name, title or value, ESTABLISHED_NAMES.get(name, ""))
+    return value_title(name, title or value, FLAG_NAMES.get(name, ""))
 
 
 def _title_component(registry: Registry, spec: str) -> str:

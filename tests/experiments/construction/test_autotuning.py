@@ -162,7 +162,7 @@ def test_a_resumed_run_keeps_its_strategies(timed, cache, tmp_path, monkeypatch,
 @pytest.mark.second_tier("integration")
 def test_a_sweep_times_each_program_once(timed, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(host, "cache_folder", lambda: None)
-    flags = [*FLAGS, "--device_chunk=2", "--seeds=2", f"--sweep_dir={tmp_path / 'sweep'}"]
+    flags = [*FLAGS, "--device_chunk=2", "--seeds=2", f"--output_dir={tmp_path / 'sweep'}"]
     assert sweep(*flags, "--autotune") == 0
     assert capsys.readouterr().out.count("trying --mixing_product=gather") == 1
     configs = [json.loads(path.read_text("utf-8")) for path in tmp_path.glob("sweep/cells/*/config.json")]

@@ -11,7 +11,7 @@ from ddjax.experiments import Settings, build
 @pytest.mark.second_tier("integration")
 def test_label_flipping_changes_the_labels_of_the_byzantine_devices_only():
     honest, attacked = (
-        build(Settings(**SMALL, algorithm="fedavg", models="linear", liars=attack))
+        build(Settings(**SMALL, algorithm="fedavg", models="linear", byzantine=attack))
         for attack in ("", "label_flip:0.25")
     )
     scored = np.asarray(attacked.algorithm.extras["scored"])

@@ -97,7 +97,7 @@ def test_a_resumed_run_has_the_same_scores(tmp_path, capsys):
 @pytest.mark.slow
 def test_personal_steps_add_scores_to_the_last_row_and_change_no_other_number(tmp_path):
     flags = [*FAST, "--algorithm=fedavg", "--private_test=0.3", "--personal_steps=0,4", "--examples_per_device=20"]
-    assert sweep(*flags, "--host_devices=1", f"--sweep_dir={tmp_path}") == 0
+    assert sweep(*flags, "--host_devices=1", f"--output_dir={tmp_path}") == 0
     (plain, personal) = (
         [
             row

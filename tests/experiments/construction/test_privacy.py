@@ -18,7 +18,7 @@ from ddjax.reports.read import ResultTable
 @pytest.mark.second_tier("integration")
 def test_a_run_says_what_its_budget_covers(tmp_path, capsys):
     run = f"--output_dir={tmp_path / 'run'}"
-    flags = ["--algorithm=fedavg", "--client_fraction=0.5", "--local_steps=2", "--epsilon=5", "--clipping_norm=0.5"]
+    flags = ["--algorithm=fedavg", "--participation=0.5", "--local_steps=2", "--epsilon=5", "--clipping_norm=0.5"]
     assert call(*FAST, *flags, run, "--checkpoint_every=6") == 0
     said = capsys.readouterr().out
     assert "ε ≤ 5 at δ = 1e-05 for each example of each device, over 12 steps of DP-SGD; noise" in said

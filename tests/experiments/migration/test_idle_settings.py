@@ -11,7 +11,7 @@ from ddjax.experiments.options import resolution
 
 @pytest.mark.slow
 def test_a_sweep_that_listed_an_idle_activation_continues(tmp_path, monkeypatch):
-    keywords = base_settings("local", activation=["relu", "tanh"], sweep_dir=tmp_path, verbose=False)
+    keywords = base_settings("local", activation=["relu", "tanh"], output_dir=tmp_path, verbose=False)
     with monkeypatch.context() as patch:
         patch.setattr(resolution, "_applies_activation", lambda model: True)
         before = ddjax.sweep(**keywords)

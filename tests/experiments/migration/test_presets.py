@@ -50,17 +50,17 @@ def test_a_released_run_and_sweep_with_augmentation_keep_their_weight(tmp_path, 
 
     folder = copied("294d11f4", "sweeps/augmented", tmp_path)
     for done in (1, 2):  # the first call records the weight
-        assert sweep(*AUGMENTED.split(), "--seeds=2", f"--sweep_dir={folder}") == 0
+        assert sweep(*AUGMENTED.split(), "--seeds=2", f"--output_dir={folder}") == 0
         assert f"2 runs; {done} done already" in capsys.readouterr().out
     assert pd.read_csv(folder / "results.csv")["distillation_weight"].eq(10).all()
-    assert sweep(*AUGMENTED.split(), "--seeds=2", "--distillation_weight=6", f"--sweep_dir={folder}") == 2
+    assert sweep(*AUGMENTED.split(), "--seeds=2", "--distillation_weight=6", f"--output_dir={folder}") == 2
 
 
 @pytest.mark.parametrize("commit", ["9ea86058", "ff833ea3"])
 def test_a_released_sweep_keeps_its_recommended_values(tmp_path, monkeypatch, capsys, commit):
     monkeypatch.chdir(tmp_path)
     flags = f"{IRIS} --rounds=20 --algorithm=fedavg,augmented_distillation --recommended --private_test=0.3".split()
-    flags.append(f"--sweep_dir={copied(commit, 'sweeps/systems', tmp_path)}")
+    flags.append(f"--output_dir={copied(commit, 'sweeps/systems', tmp_path)}")
     for _ in range(2):  # the first call records the presets
         assert sweep(*flags) == 0
         said = capsys.readouterr().out
@@ -73,22 +73,22 @@ def test_a_released_sweep_keeps_its_constant_weight_and_a_new_one_is_not_mistake
     monkeypatch.chdir(tmp_path)
     flags = f"{IRIS} --rounds=20 --host_devices=1 --reference_batch_size=8 --private_test=0.3".split()
     folder = copied("bc3b1599", "sweeps/recommended", tmp_path)
-    stored = "--algorithm=distillation,async_distillation", "--recommended", "--seeds=2", f"--sweep_dir={folder}"
+    stored = "--algorithm=distillation,async_distillation", "--recommended", "--seeds=2", f"--output_dir={folder}"
     for _ in range(2):
         assert sweep(*flags, *stored) == 0
         said = " ".join(capsys.readouterr().out.split())
         assert "4 runs; 4 done already" in said
         assert "the default --polyak_limit" in said
     assert sweep(*flags, *stored, "--polyak_limit=1") == 2
-    assert sweep(*flags, "--sweep_dir=new", "--distillation_weight=10") == 0
-    assert sweep(*flags, "--sweep_dir=new") == 2
+    assert sweep(*flags, "--output_dir=new", "--distillation_weight=10") == 0
+    assert sweep(*flags, "--output_dir=new") == 2
 
 
 def test_a_released_sweep_keeps_its_packaged_flag_file(tmp_path, capsys):
     _, folder = (copied("9ea86058", f"sweeps/{name}", tmp_path) for name in ("packaged-trials", "packaged"))
     flags = "--flagfile=soft_decisions_1024 --devices=4 --topology=ring --dataset=digits --reference_size=80 --seeds=1"
     flags += " --validation_examples=40 --eval_examples=40 --rounds=4,1,4 --learning_rate=0.1"
-    assert sweep(*flags.split(), f"--sweep_dir={folder}") == 0
+    assert sweep(*flags.split(), f"--output_dir={folder}") == 0
     assert capsys.readouterr().out.count("3 runs; 3 done already") == 2
 
 

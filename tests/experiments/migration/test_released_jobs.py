@@ -40,7 +40,7 @@ def test_the_checkpoint_of_a_spread_run_continues(tmp_path, launch):
     folder = copied(COMMIT, "sweeps/spread", tmp_path)
     flags = [f"--{name}={value}" for name, value in SMALL.items()]
     flags += ["--algorithm=dsgd", "--devices=2,16", "--seeds=2", "--partition=iid", "--precision=float64"]
-    process = launch([sys.executable, "-m", "ddjax", "sweep", *flags, "--host_devices=2", f"--sweep_dir={folder}"])
+    process = launch([sys.executable, "-m", "ddjax", "sweep", *flags, "--host_devices=2", f"--output_dir={folder}"])
     output, errors = process.communicate()
     assert process.returncode == 0, errors
     assert "4 runs; 1 done already" in output

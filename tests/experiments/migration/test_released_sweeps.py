@@ -31,7 +31,7 @@ def grown(request, tmp_path_factory):
     out = copied(commit, "sweeps/systems", folder)
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        assert call(*SYSTEMS, f"--algorithm={ALGORITHMS[commit]}", "--seeds=3", f"--sweep_dir={out}") == 0
+        assert call(*SYSTEMS, f"--algorithm={ALGORITHMS[commit]}", "--seeds=3", f"--output_dir={out}") == 0
     return commit, out
 
 
@@ -44,7 +44,7 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
     monkeypatch.chdir(tmp_path)
     assert (
-        call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--private_test=0.3", "--seeds=3", f"--sweep_dir={out}")
+        call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--private_test=0.3", "--seeds=3", f"--output_dir={out}")
         == 0
     )
     columns, then = ["cell", "round", "disagreement"], unpacked(commit) / "undisturbed/sweeps/systems.csv"
@@ -56,7 +56,7 @@ def test_the_second_shard_finishes_a_sweep_that_recorded_no_division(tmp_path, m
     """Commit 294d11f4 gave the seeds 0 and 2 to the first of two shards, and the seed 1 to the second."""
     out = copied("294d11f4", "sweeps/unfinished", tmp_path)
     monkeypatch.chdir(tmp_path)
-    flags = [*SYSTEMS, "--private_test=0.3", "--seeds=3", "--runs_at_once=1", f"--sweep_dir={out}"]
+    flags = [*SYSTEMS, "--private_test=0.3", "--seeds=3", "--runs_at_once=1", f"--output_dir={out}"]
     assert call(*flags, "--shard=1/2") == 0
     assert {*pd.read_csv(out / "results.csv")["seed"]} == {0, 1}
 
@@ -139,7 +139,7 @@ def test_a_stored_sweep_that_is_complete_is_recognized(tmp_path, monkeypatch, ca
     out = copied(commit, "sweeps/regression", tmp_path)
     monkeypatch.chdir(tmp_path)
     for _ in range(2):  # the first start writes the plan in today's format
-        assert call(*REGRESSION, "--seeds=2", f"--sweep_dir={out}") == 3
+        assert call(*REGRESSION, "--seeds=2", f"--output_dir={out}") == 3
         assert "4 runs; 4 done already" in capsys.readouterr().out
     assert list(pd.read_csv(out / "failures.csv")["status"]) == ["diverged"] * 2
 
@@ -169,7 +169,7 @@ def test_a_cell_that_the_second_release_took_for_its_own_fedmd_is_told_apart(tmp
     cells = read.read_results([out]).cells
     assert cells.loc[new, "algorithm"] == AVERAGED
     monkeypatch.chdir(tmp_path)
-    assert call(*SYSTEMS, f"--algorithm={ALGORITHMS['0d0a73a']}", "--seeds=2", f"--sweep_dir={out}") == 0
+    assert call(*SYSTEMS, f"--algorithm={ALGORITHMS['0d0a73a']}", "--seeds=2", f"--output_dir={out}") == 0
 
 
 @pytest.mark.slow
@@ -195,7 +195,7 @@ def test_a_half_finished_sweep_with_two_bits_is_finished_and_its_parameters_mix_
     out = copied("66b13f7c", "sweeps/compressed", tmp_path)
     monkeypatch.chdir(tmp_path)
     flags = ["--seeds=2", "--runs_at_once=1", f"--algorithm={AVERAGED},distillation,dsgd", "--compressor=bits:2"]
-    assert call(*SYSTEMS, *flags, f"--sweep_dir={out}") == 0
+    assert call(*SYSTEMS, *flags, f"--output_dir={out}") == 0
     assert "added the error of an unbiased compressor" in "".join(capsys.readouterr())
     now, then = map(pd.read_csv, (out / "results.csv", unpacked("66b13f7c") / "undisturbed/sweeps/compressed.csv"))
     assert now["cell"].tolist() == then["cell"].tolist()
@@ -209,10 +209,10 @@ def test_a_shared_compressor_reaches_ds_fl_only_in_a_new_sweep(tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     flags = [*SYSTEMS, "--runs_at_once=1", "--algorithm=ds_fl,fedavg", "--compressor=uint8"]
     for _ in range(2):  # the second call reads what this version has recorded
-        assert call(*flags, "--seeds=2", f"--sweep_dir={out}") == 0
+        assert call(*flags, "--seeds=2", f"--output_dir={out}") == 0
     now, then = map(pd.read_csv, (out / "results.csv", unpacked("e8ba0ebf") / "undisturbed/sweeps/compressed.csv"))
     columns = ["cell", "bytes_sent_total", "loss"]
     pd.testing.assert_frame_equal(now[columns], then[columns], rtol=1e-3)
-    assert call(*flags, "--sweep_dir=new") == 0
+    assert call(*flags, "--output_dir=new") == 0
     sent = pd.read_csv("new/results.csv").query("algorithm == 'ds_fl'")["bytes_sent_total"].max()
     assert sent == 20 * 4 * 2 * (8 * 3 + 8)

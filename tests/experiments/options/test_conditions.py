@@ -33,7 +33,7 @@ def planned(exclude=(), inherited=(), stored=(), **lists):
 @pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("epsilon", "8"), ("client_epsilon", "8"), ("liars", "flip:0.2"), ("liars", "backdoor:0.2:10")],
+    [("epsilon", "8"), ("client_epsilon", "8"), ("byzantine", "flip:0.2"), ("byzantine", "backdoor:0.2:10")],
 )
 def test_every_planned_run_has_the_privacy_or_the_attack(name, value):
     names = [entry.name for entry in ALGORITHMS.entries()]
@@ -49,7 +49,7 @@ def test_an_algorithm_still_runs_under_the_values_that_turn_a_condition_off():
     runs, said = planned(algorithm="fedavg,scaffold", client_epsilon="0,8", delta="0.01")
     assert runs == [("fedavg", 0, None), ("fedavg", 8, 0.01), ("scaffold", None, None)]
     assert said == ["scaffold cannot apply --client_epsilon (8), so these runs are left out"]
-    assert planned(algorithm="dsgd,gossip", liars="flip:0") == ([("dsgd", "flip:0"), ("gossip", None)], [])
+    assert planned(algorithm="dsgd,gossip", byzantine="flip:0") == ([("dsgd", "flip:0"), ("gossip", None)], [])
     excluded = planned(["algorithm=scaffold,client_epsilon=8"], algorithm="fedavg,scaffold", client_epsilon="8")
     assert excluded == ([("fedavg", 8)], [])
     with pytest.raises(InputError, match="no runs: scaffold cannot apply --client_epsilon"):
@@ -65,7 +65,7 @@ def test_a_stored_run_keeps_only_its_own_algorithm_in_the_sweep():
 def test_a_sweep_that_selects_finds_its_stored_trials(tmp_path):
     (trials := tmp_path / "tuned-trials").mkdir()
     (trials / "sweep.json").write_text(json.dumps({"cells": {"scaffold-0": {"algorithm": "scaffold"}}}), "utf-8")
-    settings = plan.SweepSettings(sweep_dir=str(tmp_path / "tuned"), select="accuracy_mean@validation")
+    settings = plan.SweepSettings(output_dir=str(tmp_path / "tuned"), select="accuracy_mean@validation")
     assert [run["algorithm"] for run in course.read_stored_runs(settings, [])] == ["scaffold"]
 
 
@@ -152,7 +152,7 @@ def test_the_two_kinds_of_privacy_have_different_headings():
 
 
 def test_only_local_stands_under_an_attack_on_messages():
-    report = ddjax.report(grid("liars", ["flip:0.2", "label_flip:0.2"], "local", "gossip"))
+    report = ddjax.report(grid("byzantine", ["flip:0.2", "label_flip:0.2"], "local", "gossip"))
     assert cells(report, columns="byzantine") == {
         ("FedAvg", "byzantine = flip:0.2"): 10,
         ("FedAvg", "byzantine = label_flip:0.2"): 20,
@@ -160,7 +160,7 @@ def test_only_local_stands_under_an_attack_on_messages():
         ("Local training", "no attack"): 30,
         ("Gossip learning", "no attack"): 40,
     }
-    by_fraction = ddjax.report(grid("liars", ["flip:0.1", "flip:0.2"], "local", "gossip"), x="byzantine")
+    by_fraction = ddjax.report(grid("byzantine", ["flip:0.1", "flip:0.2"], "local", "gossip"), x="byzantine")
     assert legend(by_fraction) == ["FedAvg", "Local training", "Gossip learning, no attack"]
 
 

@@ -89,7 +89,7 @@ def test_a_grid_as_people_write_it(line, tmp_path):
     ],
 )
 def test_a_mistake_names_its_grid(text, cause, tmp_path, capsys):
-    assert sweep(*TWO, f"--grid=algorithm=local {text}", f"--sweep_dir={tmp_path}") == 2
+    assert sweep(*TWO, f"--grid=algorithm=local {text}", f"--output_dir={tmp_path}") == 2
     assert cause in one_line(capsys).partition("grid 3 (local): ")[2]
     assert not any(tmp_path.iterdir())
 
@@ -170,8 +170,6 @@ def test_grids_with_their_own_learning_rates_get_rows_instead_of_empty_columns()
 def test_a_setting_of_a_grid_replaces_a_shared_one_that_it_excludes():
     runs = plan_keywords(algorithm="dsgd", local_epochs=2, grid=[{"local_steps": 4}, {"local_steps": 1}, {}])
     assert listed(runs, "local_steps", "local_epochs") == [(4, 0), (1, 0), (1, 2)]
-    runs = plan_keywords(algorithm="fedavg", client_fraction=0.5, grid=[{"participation": 0.25}])
-    assert listed(runs, "participation", "client_fraction") == [(0.25, 1.0)]
     runs = plan_keywords(algorithm="dsgd", learning_rate=0.3, grid=[{"optimizer": optax.adam(0.1)}, {}])
     assert listed(runs, "learning_rate") == [(0.0,), (0.3,)]
     runs = plan_keywords(algorithm="dsgd", learning_rate=0.3, grid=[{"learning_rate": optax.constant_schedule(1)}, {}])

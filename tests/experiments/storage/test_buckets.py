@@ -81,7 +81,7 @@ def test_wherever_an_upload_is_cut_off_the_last_good_state_remains(bucket, monke
     assert not bucket.glob("**/.incomplete")
 
 
-@pytest.mark.parametrize(("command", "flag"), [(call, "output_dir"), (sweep, "sweep_dir")])
+@pytest.mark.parametrize(("command", "flag"), [(call, "output_dir"), (sweep, "output_dir")])
 def test_an_unsuitable_url_is_refused_before_training(bucket, monkeypatch, capsys, command, flag):
     def refuse(name):
         raise retries.RemoteError("permission denied") from PermissionError()
@@ -134,9 +134,9 @@ def test_a_sweep_continues_from_the_bucket_alone(bucket, monkeypatch, capsys, tm
     flags = [*FAST, "--seeds=2", "--model_megabytes=1"]
     with monkeypatch.context() as patch:
         signal_at(patch, 4)
-        assert sweep(*flags, "--sweep_dir=memory://b/sweep") == 143
+        assert sweep(*flags, "--output_dir=memory://b/sweep") == 143
     assert not [*Path(tempfile.tempdir).glob("ddjax-*")]
-    assert sweep(*flags, "--sweep_dir=memory://b/sweep") == sweep(*flags, f"--sweep_dir={tmp_path / 'local'}") == 0
+    assert sweep(*flags, "--output_dir=memory://b/sweep") == sweep(*flags, f"--output_dir={tmp_path / 'local'}") == 0
     assert "resumed at round 4" in capsys.readouterr().err
     assert bucket.cat("b/sweep/results.csv") == (tmp_path / "local/results.csv").read_bytes()
     assert not bucket.find("b/sweep/unfinished")

@@ -54,7 +54,7 @@ def bucket(tmp_path, monkeypatch):
 def undisturbed(tmp_path_factory):
     """The tables of the tuned sweep in one process and a local folder."""
     folder = tmp_path_factory.mktemp("undisturbed") / "job"
-    assert sweep(*TUNED, f"--sweep_dir={folder}") == 0
+    assert sweep(*TUNED, f"--output_dir={folder}") == 0
     return {f"/b/job{name}": folder.parent.joinpath(f"job{name}").read_bytes() for name in TABLES}
 
 
@@ -152,7 +152,7 @@ class Chaos:
 @pytest.mark.parametrize("seed", range(int(os.environ.get("DDJAX_FAULT_SEEDS", 1))))
 def test_random_faults_change_neither_the_tables_nor_the_selection(bucket, undisturbed, capsys, seed):
     chaos = Chaos(bucket, seed)
-    flags = [*TUNED, f"--sweep_dir={URL}", "--checkpoint_minutes=1e-9"]
+    flags = [*TUNED, f"--output_dir={URL}", "--checkpoint_minutes=1e-9"]
     for _ in range(8):
         chaos.begin_process()
         assert sweep(*flags, f"--shard={chaos.random.randrange(2)}/2") in (0, 2)
@@ -179,7 +179,7 @@ def test_random_faults_change_neither_the_tables_nor_the_selection(bucket, undis
 @pytest.mark.second_tier("integration")
 @posix_only
 def test_a_trial_whose_checkpoint_cannot_be_read_delays_the_selection(bucket, undisturbed, monkeypatch, capsys):
-    flags = [*TUNED, f"--sweep_dir={URL}"]
+    flags = [*TUNED, f"--output_dir={URL}"]
     with monkeypatch.context() as patch:
         signal_at(patch, 3)
         assert sweep(*flags) == 143
@@ -195,7 +195,7 @@ def test_a_trial_whose_checkpoint_cannot_be_read_delays_the_selection(bucket, un
 
 
 @posix_only
-@pytest.mark.parametrize(("command", "flag"), [(train, "output_dir"), (sweep, "sweep_dir")])
+@pytest.mark.parametrize(("command", "flag"), [(train, "output_dir"), (sweep, "output_dir")])
 def test_a_signal_keeps_its_exit_code_while_the_bucket_hangs(bucket, monkeypatch, capsys, command, flag):
     released = threading.Event()
 
@@ -235,7 +235,7 @@ def test_a_failed_upload_is_repeated_without_a_further_checkpoint(bucket):
 
 
 @pytest.mark.second_tier("integration")
-@pytest.mark.parametrize(("command", "flag"), [(train, "output_dir"), (sweep, "sweep_dir")])
+@pytest.mark.parametrize(("command", "flag"), [(train, "output_dir"), (sweep, "output_dir")])
 def test_training_ends_when_the_bucket_stays_away(bucket, capsys, command, flag):
     bucket.give_up()
     bucket.watch(lambda kind, path: "/checkpoints/" in path and refuse(kind, path))
@@ -280,7 +280,7 @@ def test_a_sweep_outlasts_a_cleaner_of_old_files(bucket):
 
 @pytest.mark.second_tier("integration")
 def test_every_state_of_a_bucket_can_be_reported_and_no_shard_needs_the_runs_of_others(bucket, capsys):
-    flags = [*RUN, "--seeds=4", "--runs_at_once=1", f"--sweep_dir={URL}"]
+    flags = [*RUN, "--seeds=4", "--runs_at_once=1", f"--output_dir={URL}"]
     assert sweep(*flags, "--shard=0/2") == 0
     requests, states = [], []
 
@@ -305,7 +305,7 @@ def test_every_state_of_a_bucket_can_be_reported_and_no_shard_needs_the_runs_of_
 
 
 def test_a_shard_neither_replaces_nor_overlooks_what_another_has_stored_meanwhile(bucket):
-    flags = [*RUN, "--seeds=2", "--runs_at_once=1", f"--sweep_dir={URL}"]
+    flags = [*RUN, "--seeds=2", "--runs_at_once=1", f"--output_dir={URL}"]
     assert sweep(*flags) == 0
     finished = bucket.read("/cells/")
     for moment in ("/cells/", "/results.csv"):
