@@ -22,6 +22,7 @@ from ddjax.experiments.options.grids import (
     Grid,
     blaming,
     format_formulas,
+    is_excluded,
     split_formulas,
     split_values,
 )
@@ -329,10 +330,12 @@ def _list_claimed_settings(parts: Iterable[Mapping[str, Sequence[str]]]) -> set[
 
 
 def _merge_lists(shared: dict[str, list[str]], grid: Grid, fields: dict[str, Field]) -> dict[str, list[str]]:
-    """Return the lists of a grid, and the shared lists that it does not override."""
+    """Return the lists of a grid, and the shared lists that it neither overrides nor rules out."""
     if not grid.lists:
         return shared
-    lists = shared | {name: split_values(fields[name], texts) for name, texts in grid.lists.items()}
+    replaced = {fields[name].excludes for name in grid.lists if is_excluded(name, shared, fields)}
+    lists = {name: texts for name, texts in shared.items() if name not in replaced}
+    lists |= {name: split_values(fields[name], texts) for name, texts in grid.lists.items()}
     return {name: lists[name] for name in fields if name in lists}  # this order determines that of the runs
 
 

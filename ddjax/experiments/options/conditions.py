@@ -61,8 +61,10 @@ def find_withheld(runs: Sequence[Mapping[str, Any]], names: Collection[str]) -> 
     for name in filter({*ABSENT, *TRAINING}.__contains__, names):
         having = [run for run in runs if run.get(name) not in (None, "")]
         values = {str(run[name]) for run in having} - {str(_FIELDS[name].default)}
+        alternative = _FIELDS[name].excludes
+        users = having + [run for run in runs if run.get(alternative) not in (None, "", 0, "0")]
         lacking = dict.fromkeys(run["algorithm"] for run in runs)
-        for run in having:
+        for run in users:
             lacking.pop(run["algorithm"], None)
         withheld[name] = [
             algorithm

@@ -89,6 +89,7 @@ class Field:
       sweep: whether a sweep accepts a list of values for the setting, a single value, or no value.
       alters: what the setting changes, as a key of `ALTERED`, such as `messages` for Byzantine attacks. Such a change
         can invalidate post-training measurements. Empty for most settings.
+      excludes: name of an alternative setting. A grid that gives this setting drops the shared value of the other.
       yields: whether a parameter of an algorithm may take this name even in a run that could use the setting, which
         then keeps its default. Settings with common names that are added after a release need this.
       is_main: whether most runs need the setting, so that the short `--help` shows it.
@@ -131,6 +132,7 @@ class Field:
     shared: bool = False
     sweep: Sweep = Sweep.LIST
     alters: str = ""
+    excludes: str = ""
     yields: bool = False
     is_main: bool = False
     separator: str = ""

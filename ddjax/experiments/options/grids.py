@@ -141,6 +141,15 @@ def list_assignments(arguments: Sequence[str]) -> list[tuple[str, str]]:
     return [(stored_name(name), value if equals else following) for (name, equals, value), following in parts]
 
 
+def is_excluded(name: str, lists: Mapping[str, Any], fields: Mapping[str, Field]) -> bool:
+    """Return whether `lists` has only other values than the default for the alternative to a setting."""
+    if (alternative := fields[name].excludes) not in lists:
+        return False
+    with contextlib.suppress(ValueError):  # reported when the values are parsed
+        return float(fields[alternative].default) not in map(float, split_list(lists[alternative]))
+    return False
+
+
 def collect_grids(
     assignments: Iterable[tuple[str, Any]], accepted: Mapping[str, Field], listed: Collection[str]
 ) -> tuple[Grid, ...]:
@@ -164,7 +173,7 @@ def collect_grids(
             written.clear()
     grids = []
     for grid, later in written:
-        overridden = tuple(name for name in grid.lists if name in later)
+        overridden = tuple(name for name in grid.lists if name in later or is_excluded(name, later, accepted))
         lists = {name: values for name, values in grid.lists.items() if name not in overridden}
         if "algorithm" in overridden:
             lists["algorithm"] = [name for name in split_list(later["algorithm"]) if name in grid.lists["algorithm"]]

@@ -429,7 +429,7 @@ def _find_server_conflicts(resolved: ResolvedSettings) -> Iterator[str]:
     attack = ATTACKS.parse(settings.byzantine).entry if settings.byzantine and "byzantine" in used else None
     if attack and attack.fewest > (senders := count_senders(resolved)):
         yield (
-            f"--byzantine={settings.byzantine} imitates the honest messages of the same round, so it needs {attack.fewest} "
+            f"--byzantine={settings.byzantine} imitates the honest messages of its round, so it needs {attack.fewest} "
             f"senders in a round, but {settings.algorithm} has {senders}"
         )
     if "client_epsilon" in used and settings.client_epsilon:
