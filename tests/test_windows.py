@@ -25,6 +25,7 @@ from ddjax.cli import predict
 from ddjax.commands import quote
 from ddjax.data.digests import digest_path, upgrade_digests
 from ddjax.errors import explain_long_path
+from ddjax.experiments.figures.network_figure import read_run
 from ddjax.experiments.storage.files import find_newest, write_atomically
 from ddjax.registry import partition_spec
 from ddjax.text_files import read_text
@@ -74,11 +75,11 @@ def test_a_run_goes_on_while_its_table_is_locked(tmp_path, closed_in):
             if round == closed_in:
                 spreadsheet.close()
 
-    with spreadsheet, pytest.warns(UserWarning, match="metrics.new.csv"):
+    with spreadsheet, pytest.warns(UserWarning, match="metrics.ddjax-spare.csv"):
         ddjax.train(**TINY, output_dir=tmp_path, callbacks=[User()])
     table = ddjax.load_run(tmp_path).metrics
     assert [table.loc[round, f"ρ{round}"] for round in table["round"]] == [0, 1, 2, 3]
-    assert (tmp_path / "metrics.new.csv").exists() == (closed_in is None)
+    assert (tmp_path / "metrics.ddjax-spare.csv").exists() == (closed_in is None)
 
 
 def test_a_locked_table_is_written_beside_it_until_it_is_free(tmp_path):
@@ -89,6 +90,19 @@ def test_a_locked_table_is_written_beside_it_until_it_is_free(tmp_path):
     assert (table.read_bytes(), find_newest(table).read_bytes()) == (b"first", b"second")
     write_atomically(table, "third")
     assert [file.read_bytes() for file in tmp_path.iterdir()] == [b"third"]
+
+
+def test_figures_show_the_newest_rows_of_locked_tables(tmp_path):
+    ddjax.train(**TINY | {"algorithm": "dsgd"}, output_dir=tmp_path)
+    stale = read_run(tmp_path, {})
+    for name, column in [("devices.csv", "round"), ("links.csv", "bytes")]:
+        table = pd.read_csv(tmp_path / name)
+        table[column] *= 2
+        with lock(tmp_path / name), pytest.warns(UserWarning, match="open in another program"):
+            write_atomically(tmp_path / name, table.to_csv(index=False))
+    newest = read_run(tmp_path, {})
+    assert newest.rounds[-1] == 6
+    np.testing.assert_array_equal(newest.links[1], 2 * stale.links[1])
 
 
 def test_models_whose_names_differ_in_case_are_both_kept_and_predict_labels_in_any_alphabet(tmp_path):

@@ -2,12 +2,14 @@
 
 import contextlib
 import os
+import re
 import time
 from pathlib import Path
 
 from ddjax.backend import unstable
 
-_VERIFIED = "verified-entries.txt"
+_VERIFIED = "ddjax-verified-entries.txt"
+_ENTRY = re.compile(r".+-[0-9a-f]{64}-cache")  # as JAX names a program; the folder may hold other files
 _SECONDS = 1.0  # per call, so that a large cache is verified over several starts
 
 
@@ -17,7 +19,7 @@ def remove_truncated_entries(folder: Path) -> None:
         return
     index = folder / _VERIFIED
     with contextlib.suppress(OSError):  # the disk may still be full, or another process may be removing an entry
-        names = {name for name in os.listdir(folder) if name.endswith("-cache")}
+        names = {name for name in os.listdir(folder) if _ENTRY.fullmatch(name)}
         listed = {*index.read_text("utf-8", "replace").splitlines()} if index.exists() else set()
         verified = names & listed
         newest_first = sorted(names - verified, key=lambda name: -(folder / name).stat().st_mtime)

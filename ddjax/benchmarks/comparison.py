@@ -12,6 +12,17 @@ from ddjax.errors import InputError, missing_file_error
 FIGURES = ("temporary_bytes", "estimate_ms", "traffic_bytes", "collectives", "collective_bytes", "kernels")
 
 
+def read_rows(path: Path) -> list[dict]:
+    """Return the rows that a benchmark has written into a file; the list is empty for any other file."""
+    try:
+        rows = json.loads(path.read_text("utf-8"))
+    except ValueError:
+        return []
+    if isinstance(rows, list) and all(isinstance(row, dict) and "versions" in row for row in rows):
+        return rows
+    return []
+
+
 def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dict]:
     """Load the saved results of an earlier benchmark, one dictionary per row of its table.
 
@@ -23,14 +34,10 @@ def load_baseline(path: str, planned: Sequence[tuple[Target, Case]]) -> list[dic
       InputError: the file does not exist, is not a saved benchmark, or has none of the `planned` pairs.
     """
     try:
-        rows = json.loads(Path(path).expanduser().read_text("utf-8"))
+        rows = read_rows(Path(path).expanduser())
     except FileNotFoundError:
         raise missing_file_error(path) from None
-    except ValueError:
-        rows = None
-    if not isinstance(rows, list) or not all(
-        isinstance(row, dict) and {"target", "fits", "versions", *FIGURES} <= row.keys() for row in rows
-    ):
+    if not rows or not all({"target", "fits", *FIGURES} <= row.keys() for row in rows):
         raise InputError(f"{path!r} does not hold rows that --save wrote with a --target")
     keys = {_row_key({"target": target.name, **case._asdict()}) for target, case in planned}
     if not keys & {_row_key(row) for row in rows}:

@@ -92,6 +92,8 @@ def run_benchmark(command_line: CommandLine) -> int:
         raise InputError(f"output {str(output)!r} exists; name a new file")
     if save_path.is_dir():
         raise InputError(f"--save={settings.save} is a folder; name a file")
+    if save_path.exists() and not comparison.read_rows(save_path):
+        raise InputError(f"--save={settings.save} exists, and holds no rows of a benchmark; name a new file")
     for path in (output, save_path):
         path.parent.mkdir(parents=True, exist_ok=True)
     if accelerators:

@@ -17,7 +17,7 @@ from ddjax.experiments.figures.line_figure import draw_figure, draw_into, draw_p
 from ddjax.experiments.figures.looks import Look
 from ddjax.experiments.figures.panels import Panel, check_spread
 from ddjax.experiments.options.titles import value_title
-from ddjax.experiments.storage.files import write_atomically
+from ddjax.experiments.storage.files import find_newest, write_atomically
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.phrases import format_count
 from ddjax.reports.alone import compare_with_local
@@ -346,6 +346,8 @@ def _previous_report_files(output: Path) -> set[str]:
     index = output / "report.html"
     text = index.read_text(encoding="utf-8") if index.is_file() else ""
     report_files = {index.name, *re.findall(r'<a href="([^"/]+)">', text)} if MARK in text else set()
+    spares = {find_newest(output / name).name for name in report_files} - report_files
+    files -= spares
     if foreign := sorted(files - report_files):
         raise InputError(f"output {str(output)!r} holds {foreign[0]!r}, which no report wrote; name a new folder")
     return files

@@ -151,9 +151,9 @@ def read_record(plan: StoredPlan, tables: tuple[pd.DataFrame, pd.DataFrame] | No
         for run, values in plan.runs.items()
         if values != plan.stored_runs[run]
     }
-    with explain_read_errors(folder / "timings.csv", REMEDY) as path:
+    with explain_read_errors(find_newest(folder / "timings.csv"), REMEDY) as path:
         times = _sum_times(tables[0] if tables else read_texts(path, "cell", "us_per_device_step"))
-    with explain_read_errors(folder / "failures.csv", REMEDY) as path:
+    with explain_read_errors(find_newest(folder / "failures.csv"), REMEDY) as path:
         failures = format_as_texts(tables[1]) if tables else read_texts(path, "cell", "status", "reason")
     with explain_read_errors(find_newest(folder / "selection.csv"), REMEDY) as path:
         selection = read_texts(path, "bytes_budget", "validation", "trials") if path.exists() else pd.DataFrame()

@@ -14,6 +14,7 @@ from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.configs import holds_run, holds_sweep
+from ddjax.experiments.storage.files import find_newest
 from ddjax.experiments.storage.mirror import Mirror, download_folder
 from ddjax.experiments.trained.run import TrainedRun
 from ddjax.phrases import format_count
@@ -94,7 +95,7 @@ def _read_location(location: str | os.PathLike) -> Source:
 
 def _read_sweep(folder: Path) -> Source:
     plan = read_plan(folder)
-    path = folder / "results.csv"
+    path = find_newest(folder / "results.csv")
     if not _has_current_tables(folder):
         results, timings, failures = _read_tables(plan)
         return Source(results.to_frame(), read_record(plan, (timings, failures)), path)
@@ -163,9 +164,9 @@ def _has_current_tables(folder: Path) -> bool:
         return True
     options: dict[str, Any] = {"dtype": str, "skipinitialspace": True}
     try:
-        results = pd.read_csv(folder / "results.csv", usecols=["cell", "status"], **options)
-        failures = pd.read_csv(folder / "failures.csv", usecols=["cell", "status"], **options)
-        timings = pd.read_csv(folder / "timings.csv", usecols=["cell"], **options)
+        results = pd.read_csv(find_newest(folder / "results.csv"), usecols=["cell", "status"], **options)
+        failures = pd.read_csv(find_newest(folder / "failures.csv"), usecols=["cell", "status"], **options)
+        timings = pd.read_csv(find_newest(folder / "timings.csv"), usecols=["cell"], **options)
     except FileNotFoundError:
         return False
     except (OSError, ValueError):

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
+from ddjax.experiments.storage.files import find_newest
 from ddjax.reports.read import ResultTable, list_levels
 from ddjax.reports.record import explain_read_errors, format_as_texts, read_texts
 from ddjax.studies.settings import COSTS
@@ -22,11 +23,11 @@ def read_study(folder: Path) -> ResultTable:
     """Read the tables in the folder of a study; raise `InputError` if one is missing or damaged."""
     if missing := [name for name in ("runs.csv", "convergence.csv", "summary.json") if not (folder / name).exists()]:
         raise InputError(f"the study in {str(folder)!r} has no {missing[0]}{_REMEDY}")
-    with explain_read_errors(folder / "runs.csv", _REMEDY) as path:
+    with explain_read_errors(find_newest(folder / "runs.csv"), _REMEDY) as path:
         runs = read_texts(path, "algorithm", "seed")
     with explain_read_errors(folder / "summary.json", _REMEDY) as path:
         summary = json.loads(path.read_text("utf-8"))
-    with explain_read_errors(folder / "convergence.csv", _REMEDY) as path:
+    with explain_read_errors(find_newest(folder / "convergence.csv"), _REMEDY) as path:
         rows = read_texts(path, "curve", "seed", "round").drop(columns=["curve", "seed"])
         return tabulate_study(runs, rows.replace("", "nan").astype(float), summary)
 

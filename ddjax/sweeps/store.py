@@ -150,7 +150,10 @@ class Store:
         self._has_damaged_plan = plan.is_damaged
         if plan.is_damaged:
             begun = {*map(find_first_run, self.inventory.list_checkpoints())}
-            if self.inventory.list_finished() | begun <= {run.name for run in cells}:
+            work = self.inventory.list_finished() | begun
+            if not work and not (self.path / "cells").is_dir():  # the file may be another program's
+                raise InputError(f"{self._mirror.locate(self.path / PLAN)!r} is no plan of a sweep; name a new folder")
+            if work <= {run.name for run in cells}:
                 return {}
         return plan.require_runs()
 

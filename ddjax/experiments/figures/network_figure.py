@@ -27,6 +27,7 @@ from ddjax.experiments.figures.figure_style import (
 from ddjax.experiments.figures.layouts import graph_layout
 from ddjax.experiments.formatting.scores import format_score
 from ddjax.experiments.formatting.units import format_bytes
+from ddjax.experiments.storage.files import find_newest
 from ddjax.learning import TASKS
 
 MARKERS, UNSCORED = "os^Dp*hv8P", "no score"
@@ -110,13 +111,13 @@ def read_run(folder: Path, flags: dict[str, Any]) -> NetworkRecord:
     Raises:
       InputError: a table is missing or damaged.
     """
-    metric, table = read_devices(folder / "devices.csv")
+    metric, table = read_devices(find_newest(folder / "devices.csv"))
     scores = table.pivot(index="round", columns="device", values=metric)
     scores = scores[scores.count(axis=1) == scores.count(axis=1).max()]  # complete evaluations only
     rounds = pick_rounds_to_draw(scores.index.tolist())
     models = table.drop_duplicates("device").sort_values("device")["model"].to_numpy()
     links = Links(np.empty((0, 2), int), np.empty(0))
-    path = folder / "links.csv"
+    path = find_newest(folder / "links.csv")
     if len(models) <= DRAWN_DEVICES and path.exists():
         try:
             traffic = pd.read_csv(path, dtype={"sender": str, "receiver": str, "bytes": float})

@@ -334,7 +334,7 @@ def plot_partition(figure: Path, run: Path) -> None:
     title = shorten_label(title, 70)
     if (attack := flags["liars"].partition(":")[0]) in ATTACKS and ATTACKS[attack].relabel:
         title += f"\nwith the false labels of the Byzantine devices ({attack})"
-    _write_figure(figure, render_partition(run / "partition.csv", title, extension))
+    _write_figure(figure, render_partition(find_newest(run / "partition.csv"), title, extension))
 
 
 def plot_confusion(figure: Path, run: Path) -> None:
@@ -347,7 +347,8 @@ def plot_confusion(figure: Path, run: Path) -> None:
     Raises:
       InputError: the folder holds no confusion matrix, or Matplotlib cannot write the format.
     """
-    _write_figure(figure, confusion_figure.render_confusion_matrix(run / "confusion.csv", find_figure_format(figure)))
+    table = find_newest(run / "confusion.csv")
+    _write_figure(figure, confusion_figure.render_confusion_matrix(table, find_figure_format(figure)))
 
 
 def plot_timeline(figure: Path, run: Path) -> None:
@@ -361,4 +362,4 @@ def plot_timeline(figure: Path, run: Path) -> None:
       InputError: the folder holds no timeline, or Matplotlib cannot write the format.
     """
     title = shorten_label(_read_settings(run)["algorithm"], 70)
-    _write_figure(figure, render_timeline(run / "timeline.csv", title, find_figure_format(figure)))
+    _write_figure(figure, render_timeline(find_newest(run / "timeline.csv"), title, find_figure_format(figure)))

@@ -15,7 +15,7 @@ import filelock
 
 from ddjax.errors import InputError, warn_user
 
-_LOCK = ".lock"
+_LOCK = ".ddjax-lock"  # other tools, such as uv, keep a file `.lock`
 _FORMULA = re.compile(r"\s*[=+\-@]\s*\S")
 _TRIES = 1000  # attempts to make a folder that other runs keep removing, or whose names they keep taking
 
@@ -57,8 +57,8 @@ def is_vacant(path: Path) -> bool:
 class FolderLock:
     """Exclusive right of a process to write into a folder, until the process releases the folder or ends.
 
-    The process locks the file `.lock` in the folder. The operating system drops the lock when the process ends, even
-    if it is killed. On a file system without locks, the existence of the file serves as the lock.
+    The process locks the file `.ddjax-lock` in the folder. The operating system drops the lock when the process ends,
+    even if it is killed. On a file system without locks, the existence of the file serves as the lock.
 
     Args:
       output_dir: path of a new or empty folder; an empty text makes a new folder at `default`.
@@ -208,19 +208,21 @@ def _replace_file(new: Path, path: Path) -> None:
         new.replace(path)
         return
     spare = _name_spare(path)
+    if spare.exists():  # readers prefer the spare, so it must never be older than the table
+        new.replace(spare)
+        with contextlib.suppress(PermissionError):
+            spare.replace(path)
+        return
     try:
         new.replace(path)
     except PermissionError:
-        if not spare.exists():
-            warn_user(f"{str(path)!r} is open in another program or read-only, so its new rows are in {spare.name}")
+        warn_user(f"{str(path)!r} is open in another program or read-only, so its new rows are in {spare.name}")
         new.replace(spare)
-    else:
-        with contextlib.suppress(OSError):
-            spare.unlink()
 
 
 def _name_spare(table: Path) -> Path:
-    return table.with_suffix(".new.csv")
+    """Return the path of a locked table's newer copy; the name tells it from any copy that a user has made."""
+    return table.with_suffix(".ddjax-spare.csv")
 
 
 def find_newest(table: Path) -> Path:

@@ -318,11 +318,14 @@ class RunFolder:
             summary = json.loads((self.path / "summary.json").read_text("utf-8"))
             self._is_repeated = summary["rounds"] == self._settings.rounds
         tables = ["links.csv", "confusion.csv", "timeline.csv"]
+        uploaded = [name for name in self._mirror.list_names(self.path) if name.startswith("models/")]
         remove_models(self.path)
-        for name in ("summary.json", *tables):
+        (self.path / "summary.json").unlink(missing_ok=True)
+        for name in tables:
+            find_newest(self.path / name).unlink(missing_ok=True)
             (self.path / name).unlink(missing_ok=True)
         if not self._is_repeated:
-            models = [name for name in self._mirror.list_names(self.path) if name.endswith(".safetensors")]
+            models = [name for name in uploaded if not (self.path / name).exists()]
             self._mirror.remove(self.path, ["summary.json"])
             self._mirror.remove(self.path, [*tables, *models])
 
