@@ -194,6 +194,7 @@ ALGORITHMS.add(
             "position_mask",
             "divergence",
             "consensus_step_size_schedule",
+            "uniform_start",
         ),
         weights=lambda mixer, settings: "row",
         refuses=events.REFUSED

@@ -22,7 +22,6 @@ from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
-from ddjax.experiments.migration.loaders import restore_loaders
 from ddjax.experiments.options.fields import Field, Sweep, builtin_fields, stored_name
 from ddjax.experiments.options.parameters import list_shipped_fields
 from ddjax.experiments.options.request import GivenSettings, read_with_presets
@@ -117,7 +116,6 @@ def train(
     observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
     with errors_in_keywords(keywords):
-        keywords = restore_loaders(keywords)
         request = read_keywords(keywords, sweeping=False)
         collector = RunCollector()
         waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()

@@ -108,6 +108,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     consensus: Any
     consensus_step_size: Any
     consensus_step_size_schedule: Any
+    uniform_start: Switches
     distillation_weight: Numbers
     polyak_limit: Numbers
     position_mask: Texts

@@ -31,7 +31,7 @@ from ddjax.experiments.storage import files
 from ddjax.learning import TASKS
 from ddjax.sweeps import plan, selection
 from ddjax.sweeps.context import Context, open_sweep
-from ddjax.sweeps.course import plan_from_command_line, read_stored_runs, select
+from ddjax.sweeps.course import plan_from_command_line, select
 from ddjax.sweeps.plan import LISTED, SweepRun, SweepSettings
 from ddjax.sweeps.recommendation import (
     Limits,
@@ -124,10 +124,7 @@ def _search(command_line: CommandLine, line: CommandLine, limits: Limits, contex
         line,
         settings,
         warn=lambda text: print(f"{message_prefix('advise')}: {text}", file=sys.stderr),
-        stored=functools.partial(read_stored_runs, settings),
     )
-    # A folder may have runs of algorithms that cannot apply the privacy or the attack; they are never recommended.
-    eligible = {run.settings.algorithm for run in plan_from_command_line(line, settings, warn=lambda text: None)}
     runs, metric = adapt_to_task(runs, command_line.present)
     if flags := format_assumed_flags(runs, metric, limits, command_line.present):
         print(f"assumed by default: {flags}", flush=True)
@@ -137,8 +134,8 @@ def _search(command_line: CommandLine, line: CommandLine, limits: Limits, contex
     print(describe_search(runs, settings, seconds), flush=True)
     selected = select(runs, column, line, settings, context)
     answers = collect_answers(selected.path, selected.choices, selected.tested, selection.seeds_of(runs), metric)
-    if not (answers := [answer for answer in answers if answer.settings.algorithm in eligible]):
-        raise InputError(f"no run of {', '.join(sorted(eligible))} finished; see failures.csv in {selected.path}")
+    if not answers:
+        raise InputError(f"no run finished; see failures.csv in {selected.path}")
     answers, verdict = rank_answers(answers, metric)
     print("\nthe best settings of each algorithm, with the mean over the seeds ± half of the 95 % t-interval:")
     for answer in answers:

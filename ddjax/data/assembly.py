@@ -55,10 +55,8 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
       InputError: a split cannot be read, or a column, a shape or a value is unsuitable.
     """
     options = options._replace(target_column=options.target_column or splits.target)._replace(**splits.options)
-    sorts = options.rules.sorts_owners_by_number
     if not splits.clients or options.owner_key or options.unlabeled:
-        dataset = _assemble(splits, options)
-        return sort_owners(dataset) if sorts else dataset
+        return sort_owners(_assemble(splits, options))
     dataset = _assemble(
         splits,
         options._replace(partition=options.partition or "natural", devices=max(options.devices, len(splits.clients))),
@@ -67,7 +65,7 @@ def assemble_dataset(splits: Splits, options: ReadOptions) -> Dataset:
         local = splits.test_owner is not None and len(splits.test_owner) == len(dataset.y_test)
         dataset = dataset._replace(owners=splits.clients, test_owner=splits.test_owner if local else None)
     # A dictionary of clients is in the user's own order, unless its keys number the clients.
-    return sort_owners(dataset) if sorts and differ_only_in_numbers(splits.clients) else dataset
+    return sort_owners(dataset) if differ_only_in_numbers(splits.clients) else dataset
 
 
 def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
@@ -179,8 +177,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
         notes += split_notes
     inputs = [] if roles.input else [name for name in roles.remaining if table.kind(name) == "values"]
-    if options.rules.indexes_files:
-        refuse_missing_files(table, inputs)
+    refuse_missing_files(table, inputs)
     parsed = parse_columns(table, inputs if options.unlabeled else [target, *inputs], target)
     y = np.zeros(table.rows, np.int32)
     outputs = 1
@@ -214,7 +211,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
             f"{path}: there is no column {f'besides {target!r} ' if target else ''}that can be an input"
             + (f" (ignored: {join_names([*roles.ignored])})" if roles.ignored else "")
         )
-    x, category_notes = encode_columns(table, parsed, columns, "test rows", rules=options.rules)
+    x, category_notes = encode_columns(table, parsed, columns, "test rows")
     notes += (*category_notes, *(() if options.unlabeled else target_leak_notes(table, parsed, roles, values)))
     x_train = x.take(train, 0)
     x_test = x.take(test, 0)
@@ -230,9 +227,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     x_test = train.x if test is None else test.x
     if train.kind == "image files" and (options.image_size or not options.paths):
         files = (*train.x, *(() if test is None else x_test))
-        decode = partial(
-            decode_images, files, path, "", options.image_sides, options.default_image_size, options.rules.aligns_jpeg
-        )
+        decode = partial(decode_images, files, path, "", options.image_sides, options.default_image_size)
         # The seeds of a sweep draw different test sets from the same images.
         x, input_notes = decode() if test else compute_once((decode.func, decode.args), decode)
         train = train._replace(x=x[:rows])

@@ -1,8 +1,7 @@
 """Hashes of datasets, arrays and files, with which a resumed run checks that its data have not changed."""
 
 import hashlib
-import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -56,11 +55,11 @@ def digest_arrays(arrays: Iterable[np.ndarray]) -> str:
     return checksum.hexdigest()
 
 
-def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
+def digest_path(path: str | Path) -> str:
     """Compute the digest of the content of a file, or of the names and contents of all files in a folder.
 
-    With `skip_hidden`, files and subfolders whose names begin with a dot, such as `.DS_Store`, do not count. Of a
-    pattern, only the files that match count.
+    Files and subfolders whose names begin with a dot, such as `.DS_Store`, do not count. Of a pattern, only
+    the files that match count.
 
     Returns:
       16 hexadecimal digits (BLAKE2b).
@@ -74,27 +73,21 @@ def digest_path(path: str | Path, *, skip_hidden: bool = False) -> str:
       >>> ddjax.data.digest_path(folder / "a.txt") == ddjax.data.digest_path(folder / "b.txt")
       True
     """
-    return _digest_files(*list_hashed_files(path), skip_hidden, Path.as_posix)
+    root, files = list_hashed_files(path)
+    visible = [file for file in files if not is_hidden(file.relative_to(root))]
+    return digest_files({file.relative_to(root).as_posix(): file for file in visible})
 
 
-def upgrade_digests(digests: Mapping[str, str], skip_hidden: bool) -> dict[str, str]:
-    """Translate path → digest, for unchanged folders whose digests ddjax computed on Windows before 0.12."""
-    upgraded = dict(digests)
-    if os.name != "nt":
-        return upgraded
-    for path in filter(os.path.isdir, digests):
-        root, files = list_hashed_files(path)
-        if digests[path] == _digest_files(root, sorted(files), skip_hidden, str):
-            upgraded[path] = digest_path(path, skip_hidden=skip_hidden)
-    return upgraded
+def is_hidden(path: Path) -> bool:
+    """Return whether a part of a relative path begins with a dot."""
+    return any(part.startswith(".") for part in path.parts)
 
 
-def _digest_files(root: Path, files: list[Path], skip_hidden: bool, spell: Callable[[Path], str]) -> str:
+def digest_files(files: Mapping[str, Path]) -> str:
+    """Compute the digest of the names and contents in name → file, in that order."""
     checksum = hashlib.blake2b(digest_size=8)
-    for file in files:
-        if skip_hidden and any(part.startswith(".") for part in file.relative_to(root).parts):
-            continue
-        checksum.update(spell(file.relative_to(root)).encode())
+    for name, file in files.items():
+        checksum.update(name.encode())
         with file.open("rb") as content:
             checksum.update(hashlib.file_digest(content, "blake2b").digest())
     return checksum.hexdigest()

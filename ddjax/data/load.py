@@ -19,7 +19,6 @@ from ddjax.data.preprocessing.resizing import resize_dataset
 from ddjax.data.preprocessing.sentinels import array_notes, refuse_masks
 from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, detect_format, is_leaf
 from ddjax.data.readers.memory import find_object_format, open_objects
-from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
 from ddjax.registry import as_spec, bound_objects
@@ -190,7 +189,7 @@ def _find_source(spec: Any) -> Any:
 
 
 def _normalize_options(options: ReadOptions) -> ReadOptions:
-    """Apply `earlier_rules`, and convert column names to strings, because those of a `DataFrame` may be numbers."""
+    """Convert column names to strings, because those of a `DataFrame` may be numbers."""
     names = ("target_column", "ignore_columns", "input_key", "owner_key")
     texts: dict[str, Any] = {name: str(getattr(options, name)) for name in names}
-    return options._replace(**texts, rules=OLDEST_RULES if options.earlier_rules else options.rules)
+    return options._replace(**texts)

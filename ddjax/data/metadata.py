@@ -29,9 +29,9 @@ class Inputs(TypedDict):
         empty name means that the ids are hashes of words.
       next_token: present if the target of an example is the token that follows it.
       outputs_by_id: present if output `k` of a JAX model with an output for each token id stands for the id `k`.
-        Without it, as in the runs of earlier versions, output `k` of every model stands for the id `k + 1`.
-      marks_words: present if linear models and MLPs get the features `mark_words` of token ids. Without it, as in the
-        runs of earlier versions, they get `hashed_ngrams`.
+        Without it, output `k` of every model stands for the id `k + 1`.
+      marks_words: present if linear models and MLPs get the features `mark_words` of token ids. Without it, they get
+        `hashed_ngrams`.
       vocabulary_size: number of possible token ids, if the data came as token ids.
       infers_vocabulary: present if that number follows from the ids or from the models, because the data state none.
       padding: id with which these token ids are padded, and whether it precedes the text; absent for 0 after the text.
@@ -39,6 +39,7 @@ class Inputs(TypedDict):
       signals: present if each example was a file of numbers, `[time, channels]`.
       channels: names of the channels of signals; empty if the files have no header.
       resized: present if `image_size` was given, so that new images of any size and dtype are resized too.
+      keeps_jpeg_padding: present if JPEG files were resized together with the padding that their fast decoding adds.
       sample_rate: sample rate of audio, in Hz.
       samples: number of samples to which an audio clip is cut or padded.
       full_scale: largest possible amplitude of an audio sample.
@@ -63,6 +64,7 @@ class Inputs(TypedDict):
     documents: NotRequired[bool]
     signals: NotRequired[bool]
     channels: NotRequired[list[str]]
+    keeps_jpeg_padding: NotRequired[bool]
     resized: NotRequired[bool]
     sample_rate: NotRequired[int]
     samples: NotRequired[int]
@@ -117,15 +119,12 @@ class Owners(TypedDict):
       devices: owners of each device, as a text.
       new_devices: owners of each new device (a device that joins after training, to be tested), as a text.
       shared: number of owners with examples both on a device that trains and on a new device.
-      whole: whether the partition was required to ensure that no owner has examples on both a new device and a training
-        device (`whole_owners` in `SplitOptions`).
     """
 
     count: int
     devices: list[str]
     new_devices: list[str]
     shared: int
-    whole: bool
 
 
 class Metadata(TypedDict):
@@ -254,9 +253,7 @@ def describe_inputs(dataset: Dataset) -> Inputs:
     return cast(Inputs, inputs)
 
 
-def describe_owners(
-    dataset: Dataset, parts: Sequence[np.ndarray], new: tuple[np.ndarray, np.ndarray], whole_owners: bool
-) -> Owners:
+def describe_owners(dataset: Dataset, parts: Sequence[np.ndarray], new: tuple[np.ndarray, np.ndarray]) -> Owners:
     """List the owners of the examples on each device; the dataset must have names for its owners.
 
     Args:
@@ -265,8 +262,6 @@ def describe_owners(
       new: two arrays `[P]` that describe the examples on the new devices (devices that join after training). The first
         holds the row number of each example, and the second holds the device of each example. Both are sorted by
         device.
-      whole_owners: whether the partition was required to ensure that no owner has examples on both a new device and a
-        training device.
     """
     owner = np.asarray(dataset.owner)
     rows, holders = new
@@ -279,7 +274,6 @@ def describe_owners(
         "devices": [_join_owner_names([dataset.owners[n] for n in group]) for group in of_devices],
         "new_devices": [_join_owner_names([dataset.owners[n] for n in group]) for group in of_new],
         "shared": len(np.intersect1d(owners, owner[rows])),
-        "whole": whole_owners,
     }
 
 

@@ -162,8 +162,7 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
         or fitted.inputs.keys() & {"sample_rate", "names", "signals"}
         or dataset.keeps_inputs
     )
-    adapts = options.rules.adapts_reference
-    if adapts and (lines := _read_lines(spec, dataset, options)):
+    if lines := _read_lines(spec, dataset, options):
         texts = unlabeled_dataset(np.array(lines, object))._replace(**text_attributes(lines, [], options))
         return _adapt_reference(spec, texts, dataset)
     is_folder = _has_text_file_per_example(spec, options)
@@ -174,9 +173,9 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
             splits = divide_by_split(splits, options)
             options = options._replace(**splits.options)
             examples = splits.readers[splits.training_split()]()
-            has_names = isinstance(examples, Table) or (adapts and fitted.has_other_names(examples))
+            has_names = isinstance(examples, Table) or fitted.has_other_names(examples)
             if has_names or not (tabular or "names" in fitted.inputs):
-                if adapts and isinstance(examples, Examples):
+                if isinstance(examples, Examples):
                     examples = examples._replace(x=_convert_bytes(examples.x, dataset))
                 examples = examples.without_empty_rows() if isinstance(examples, Table) else examples
                 x, notes, _, missing = fitted.encode(examples, options)
@@ -188,8 +187,7 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     shape = dataset.x_train.shape[1:]
     attributes["image_shape"] = shape if len(shape) > 1 else ()
     reference = load_dataset(spec, **attributes, unlabeled=True)
-    if adapts:
-        reference = _adapt_reference(spec, reference, dataset)
+    reference = _adapt_reference(spec, reference, dataset)
     x, fit_notes = fitted.fit_images(reference.x_train, spec)
     has_other_depth = {x.dtype.name, dataset.x_train.dtype.name} == {"uint8", "uint16"}
     if (fit_notes or has_other_depth) and x.dtype.kind == dataset.x_train.dtype.kind:
@@ -272,8 +270,7 @@ def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
     """Return the splits of a dataset; if its registry entry has no `read` function, return only its test set."""
     if _has_text_file_per_example(spec, options):
         return open_folder(options, str(spec))
-    splits = open_dataset(spec, options)
-    if splits and (options.rules.assembles_tfds or find_dataset(spec).name != "tfds"):
+    if splits := open_dataset(spec, options):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
     raw = dataset.raw
@@ -284,7 +281,7 @@ def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
 
 
 def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
-    names = ("seed", "devices", "rules", *find_dataset(spec).names)
+    names = ("seed", "devices", *find_dataset(spec).names)
     return {name: value for name, value in options._asdict().items() if name in names}
 
 

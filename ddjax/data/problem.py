@@ -87,10 +87,8 @@ def make_problem(
     private_test: float = 0.0,
     new_devices: float = 0.0,
     audit: bool = False,
-    whole_owners: bool = True,
     extra_test: Any = None,
     reading: ReadOptions = _DEFAULT_READING,
-    keep_clients: bool = True,
 ) -> Problem:
     """Divide a dataset among the devices of a communication graph.
 
@@ -140,14 +138,10 @@ def make_problem(
         to fit anything, not even the scaling or the imputation of missing values.
       audit: whether each example is assigned to the local test set by an independent random draw, as a
         membership-inference attack requires.
-      whole_owners: if true, no owner of examples (such as a writer in FEMNIST) has examples both on a training device
-        and on one of the `new_devices`.
       extra_test: a second test set, which is read, scaled and labelled like the first: arrays `(x, y)`, a pandas
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
-      keep_clients: if true, each owner that gets a device of its own keeps at least one example when the validation
-        examples and the reference set are drawn.
 
     Raises:
       InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).
@@ -186,10 +180,8 @@ def make_problem(
         private_test=private_test,
         new_devices=new_devices,
         audit=audit,
-        whole_owners=whole_owners,
         extra_test=extra_test,
         reading=reading,
-        keep_clients=keep_clients,
     )
     for mismatch in metadata["reference"].get("mismatches", ()):
         warn_user(mismatch)
@@ -223,8 +215,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     options = SplitOptions(**choices)
     network = as_network(network)
     keeps_all = options.evaluate_on == "training"
-    partition = options.partition if options.keep_clients else ""
-    dataset = load_dataset(dataset, seed=options.seed, partition=partition, needs_test_set=not keeps_all)
+    dataset = load_dataset(dataset, seed=options.seed, partition=options.partition, needs_test_set=not keeps_all)
     path = index_file(options.partition)
     holders = network.devices + count_new_devices(options.new_devices, network.devices)
     indices_in_file: list[np.ndarray] = []
@@ -276,7 +267,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     by_owner = PARTITIONS.parse(options.partition).entry.by_owner
     owners = None
     if dataset.owners and by_owner:
-        owners = describe_owners(dataset, parts, (new_rows, new_holders), options.whole_owners)
+        owners = describe_owners(dataset, parts, (new_rows, new_holders))
 
     # 4. Fit the preprocessing. No median, scale or noise may follow from the examples of new devices.
     basis = dataset
@@ -291,8 +282,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit)
     private, indices, sizes = index_partition(parts)
-    is_foreign = options.external and options.reading.rules.scales_by_own_inputs
-    typical = _select_typical_inputs(dataset, reference_inputs[:0] if is_foreign else reference_inputs, private)
+    typical = _select_typical_inputs(dataset, reference_inputs[:0] if options.external else reference_inputs, private)
     x_scaling, as_inputs = _fit_inputs(basis, typical, options.standardize)
 
     # 5. Preprocess the examples, and assemble the problem.
@@ -382,7 +372,7 @@ def _shuffle_examples(
         order, unlisted = put_unlisted_first(order, indices_in_file)
         return order, unlisted, no_clients
     owner = np.asarray(dataset.owner)
-    if options.keep_clients and dataset.owners and keeps_owners_apart(options.partition, owner, holders):
+    if dataset.owners and keeps_owners_apart(options.partition, owner, holders):
         clients = np.unique(owner)
         unlisted = max(len(order) - len(clients), options.validation_examples + 1)
         return spare_last_examples(order, options.validation_examples, owner), unlisted, clients

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from ddjax.data.examples import Splits
-from ddjax.data.reading_rules import ReadingRules
 from ddjax.errors import InputError
 from ddjax.registry import Choice, Entry, Registry
 
@@ -50,8 +49,7 @@ class ReadOptions(NamedTuple):
       image_shape: shape of the training images, which the image files of a reference set get; otherwise empty.
       classes: names of the training classes, by which the level of the classes is found in a further folder.
       opens_files: whether a column with the names of local files stands for these files.
-      earlier_rules: whether `load_dataset` reads the data as ddjax 0.5 read them; this replaces `rules`.
-      rules: the rules of the readers, which stored work keeps from the release that began it.
+      has_plain_rows: whether rows of LEAF stay numbers or texts, even if they look like images or characters.
       file_medium: `texts` or `signals`, if each training example was such a text file; otherwise empty.
       ignore_channels: names of columns in files of signals that are not inputs; it follows from `ignore_columns`.
     """
@@ -84,8 +82,7 @@ class ReadOptions(NamedTuple):
     image_shape: tuple[int, ...] = ()
     classes: tuple[str, ...] = ()
     opens_files: bool = True
-    earlier_rules: bool = False
-    rules: ReadingRules = ReadingRules()
+    has_plain_rows: bool = False
     file_medium: str = ""
     ignore_channels: str = ""
 

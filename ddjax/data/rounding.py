@@ -12,12 +12,12 @@ from ddjax.types import Problem
 
 
 def round_reference(
-    dataset: Dataset, problem: Problem, record: ReferenceSet, bits: int, uses_quantiles: bool
+    dataset: Dataset, problem: Problem, record: ReferenceSet, bits: int
 ) -> tuple[Problem, ReferenceSet]:
     """Round the reference inputs to the nearest of `2 ** bits` levels, and count their bytes anew.
 
-    Images share evenly spaced levels. Each column of a table, and each channel of signals, has its own levels. With
-    `uses_quantiles`, they lie at the means of its quantiles, if that is more accurate and still saves traffic.
+    Images share evenly spaced levels. Each column of a table, and each channel of signals, has its own levels, which
+    lie at the means of its quantiles, if that is more accurate and still saves traffic.
 
     Raises:
       InputError: the inputs are no measurements, have fewer bits already, or are not sent.
@@ -32,7 +32,7 @@ def round_reference(
     number_bytes = _count_bytes_per_number(dataset, problem)
     num_levels = np.full(low.size, 2)  # two numbers describe evenly spaced levels
     saved_bits = record["known"] * (x[0].size // low.size) * (8 * number_bytes - bits)
-    if uses_quantiles and has_range_per_column and 8 * number_bytes * 2**bits < saved_bits:
+    if has_range_per_column and 8 * number_bytes * 2**bits < saved_bits:
         for column in range(low.size):
             exact = x[..., column]
             levels, candidate = _round_to_quantiles(exact, bits)

@@ -41,11 +41,9 @@ def load_shared_dataset(spec: str, options: ReadOptions) -> Dataset:
     return compute_once(identify(_PER_RUN - used), lambda: dataset)
 
 
-def digest_shared_path(path: str | Path, skip_hidden: bool) -> str:
+def digest_shared_path(path: str | Path) -> str:
     """Return `digest_path(path)`; the files are read again only if their sizes or times have changed."""
     root = Path(find_local_copy(path)).expanduser()
     states = [(str(file), file.stat()) for file in list_hashed_files(root)[1] if file.is_file()]
     version = hash(tuple((name, state.st_size, state.st_mtime_ns, state.st_ctime_ns) for name, state in states))
-    return compute_once(
-        (digest_path, str(root), version, skip_hidden), lambda: digest_path(root, skip_hidden=skip_hidden)
-    )
+    return compute_once((digest_path, str(root), version), lambda: digest_path(root))

@@ -41,7 +41,6 @@ from ddjax.experiments.options.resolution import (
     select_entry,
     unused_settings,
 )
-from ddjax.experiments.options.settings import get_conventions
 from ddjax.experiments.storage import records
 from ddjax.learning import TASKS
 from ddjax.learning.layers import mark_last_layer
@@ -301,8 +300,7 @@ def data_lines(experiment: Experiment) -> list[str]:
     extent = "" if reference["known"] == examples["reference"] else f", {reference['known']:,} known to each device"
     extent += ", with labels, which the algorithm sees" if reference["labels"] else ""
     has_views = experiment.settings.feature_views > 1 or bool(list_encoders(metadata["inputs"]))
-    charges_views = has_views and get_conventions(experiment.settings).charges_views
-    sizes = _describe_reference_bytes(metadata, experiment.settings.devices, charges_views)
+    sizes = _describe_reference_bytes(metadata, experiment.settings.devices, has_views)
     lines.append(
         f"reference  from {reference['source']}{extent}: {sizes}"
         if examples["reference"]
@@ -365,7 +363,7 @@ def _describe_owners(owners: Owners) -> str:
     if new:
         text += f"; on new devices: {join_names(new)}"
     if owners["shared"]:
-        text += f"; {owners['shared']} of these also on devices that train, because an earlier version began this run"
+        text += f"; {owners['shared']} of these also on devices that train"
     return text
 
 

@@ -47,7 +47,6 @@ from ddjax.experiments.runner import (
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
 from ddjax.experiments.storage.resuming import (
-    note_changed_messages,
     recorded_models,
     recorded_strategies,
     restore_device_count,
@@ -198,6 +197,8 @@ def _open_and_train(
                 else:
                     caller.say(f"the run in {str(folder.path)!r} is complete")
                 return TrainingEnd("complete", folder.path, clock.seconds())
+            if folder:
+                folder.check_corrections()
             with execution.precision_scope(settings):
                 return _train(settings, request, folder, callbacks, caller, clock)
         finally:
@@ -235,7 +236,6 @@ def _train(
     earlier_rows = []
     if folder and resume:
         earlier_rows = [row for row in folder.rows() if int(row["round"]) <= resume[1].round]
-        notes.append(note_changed_messages(experiment, *resume))
     first_round = int(resume[0].state.round) if resume else 0
     if first_round > settings.rounds:
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
@@ -247,9 +247,7 @@ def _train(
         reason = "" if resume else ", because the run had no checkpoint"
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
-    corrections = folder.list_corrections() if folder and resume else []
     for warning in (
-        *corrections,
         *describe_replaced_zeros(settings, request.present),
         *describe_idle_settings(settings, request.present),
         *describe_weaknesses(experiment),

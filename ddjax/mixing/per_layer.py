@@ -4,7 +4,6 @@ import dataclasses
 import math
 import re
 from collections.abc import Callable
-from contextvars import ContextVar
 from typing import Literal, get_args
 
 import jax
@@ -18,8 +17,6 @@ from ddjax.types import PyTree
 Shape = tuple[int, ...]
 View = Literal["vectors", "arrays", "matrices"]
 _OUTPUTS_FIRST = re.compile(r"(^|\.)weight(_[a-z]+)?(\.|$)")  # the names of kernels in PyTorch and Equinox
-# Whether the algorithm that is being traced belongs to a run of ddjax 0.11, whose messages must keep their sizes.
-KEEPS_EARLIER_SHAPES: ContextVar[bool] = ContextVar("keeps_earlier_shapes", default=False)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -85,13 +82,13 @@ def unwrap_layers(compressor: Compressor) -> Compressor:
 
 def matrix_shape(name: str, shape: Shape) -> Shape:
     """Return the shape of the parameter with this dotted name in the view `matrices`."""
-    if name.endswith("bias") and not KEEPS_EARLIER_SHAPES.get():  # in Flax's attention, it has an axis of heads
+    if name.endswith("bias"):  # in Flax's attention, it has an axis of heads
         return (math.prod(shape),)
     if len(shape) <= 2:
         return shape or (1,)
     if _OUTPUTS_FIRST.search(name):
         return shape[0], math.prod(shape[1:])
-    if len(shape) == 3 and shape[0] > shape[2] and not KEEPS_EARLIER_SHAPES.get():  # [features, heads, size of a head]
+    if len(shape) == 3 and shape[0] > shape[2]:  # [features, heads, size of a head]
         return shape[0], shape[1] * shape[2]
     return math.prod(shape[:-1]), shape[-1]
 

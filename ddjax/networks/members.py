@@ -11,13 +11,11 @@ from ddjax.errors import InputError
 from ddjax.networks import numbering
 from ddjax.networks.graphs import MOST_DRAWS, SEED_STRIDE, describe_draws, normalize_graph
 from ddjax.networks.registry import (
-    EarlierRequest,
     FileEntry,
     GeneratorEntry,
     RandomEntry,
     Request,
     TopologyEntry,
-    UndeclaredRequest,
 )
 from ddjax.registry import Choice
 
@@ -44,20 +42,17 @@ def draw_connected_members(choices: Choices, request: Request, must_cover: bool 
 
 def draw_members(choices: Choices, request: Request, must_cover: bool = False) -> list[nx.Graph]:
     """Generate or read each graph, and make its nodes devices; `must_cover` is as in `number_snapshots`."""
-    is_earlier = isinstance(request, EarlierRequest)
     members = {}
     snapshots = {}
     for turn, choice in enumerate(choices):
         graph = _build_member(choice, request.devices, request.seed + turn)
         if isinstance(choice.entry, FileEntry):
-            snapshots[turn] = _apply_declaration(graph, choice, request)
+            snapshots[turn] = _apply_declaration(graph, choice)
         elif isinstance(choice.entry, GeneratorEntry):
             members[turn] = normalize_graph(graph)
         else:
-            members[turn] = numbering.number_nodes(graph, as_texts=is_earlier)
-    if is_earlier and len(choices) > 1:
-        members |= {turn: numbering.number_alone(graph, request.devices) for turn, graph in snapshots.items()}
-    elif snapshots:
+            members[turn] = numbering.number_nodes(graph)
+    if snapshots:
         numbered = numbering.number_snapshots([*snapshots.values()], request.devices, must_cover)
         members |= dict(zip(snapshots, numbered, strict=True))
     return [members[turn] for turn in range(len(choices))]
@@ -74,22 +69,16 @@ def _build_member(choice: Choice[TopologyEntry], devices: int, seed: int) -> nx.
         ) from None
 
 
-def _apply_declaration(graph: nx.Graph, choice: Choice[TopologyEntry], request: Request) -> nx.Graph:
-    """Refuse a file that is declared bipartite, and note declared directions; stored work keeps its misread graph."""
+def _apply_declaration(graph: nx.Graph, choice: Choice[TopologyEntry]) -> nx.Graph:
+    """Refuse a file that is declared bipartite, and note declared directions."""
     declared = graph.graph.get("declared")
-    has_declared_directions = declared == "directed" and choice.entry.name == "graph" and graph.is_directed()
-    if declared != "bipartite" and not has_declared_directions:
-        return graph
-    if isinstance(request, UndeclaredRequest):
-        graph = nx.Graph(graph) if has_declared_directions else graph
-        numbering.add_note(graph, f"as in the earlier version of ddjax, it is ignored that the file is {declared}")
-    elif has_declared_directions:
-        numbering.add_note(graph, "the file declares directed links")
-    else:
+    if declared == "bipartite":
         raise InputError(
             "the file is bipartite, and each of its two columns numbers other nodes from 1; give the nodes of the "
             "second column their own numbers, and remove the first line"
         )
+    if declared == "directed" and choice.entry.name == "graph" and graph.is_directed():
+        numbering.add_note(graph, "the file declares directed links")
     return graph
 
 

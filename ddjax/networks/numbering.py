@@ -18,9 +18,9 @@ def add_note(graph: nx.Graph, note: str) -> None:
     graph.graph["note"] = "; ".join(filter(None, [graph.graph.get("note"), note]))
 
 
-def number_nodes(graph: nx.Graph, as_texts: bool = False) -> nx.Graph:
-    """Make the sorted nodes of a user's graph devices; with `as_texts`, the node `10` comes before the node `2`."""
-    return _relabel(graph, sorted(graph) if as_texts else sort_names(graph))
+def number_nodes(graph: nx.Graph) -> nx.Graph:
+    """Make the sorted nodes of a user's graph devices; the node `2` comes before the node `10`."""
+    return _relabel(graph, sort_names(graph))
 
 
 def number_snapshots(graphs: Sequence[nx.Graph], devices: int, must_cover: bool) -> list[nx.Graph]:
@@ -56,12 +56,6 @@ def number_snapshots(graphs: Sequence[nx.Graph], devices: int, must_cover: bool)
     if nodes and order[0] == 0 and 0 not in nodes:
         add_note(numbered[0], "the nodes are taken to be numbered from 0")
     return numbered
-
-
-def number_alone(graph: nx.Graph, devices: int) -> nx.Graph:
-    """Infer the numbering of a snapshot from its own links, as ddjax 0.7 did."""
-    linked = nx.restricted_view(graph, [*nx.isolates(graph)], []) if graph.number_of_edges() else graph
-    return number_snapshots([linked.copy()], devices, must_cover=False)[0]
 
 
 def collect_nodes(graphs: Sequence[nx.Graph]) -> set[Any]:

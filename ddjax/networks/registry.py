@@ -29,17 +29,6 @@ class Request(NamedTuple):
     product: str = ""
 
 
-class UndeclaredRequest(Request):
-    """Request of a stored run of ddjax 0.8, which ignored that an edge list declares itself directed or bipartite.
-
-    This is a subclass and not a field, because users' topologies call `build_topology(spec, *request)`.
-    """
-
-
-class EarlierRequest(UndeclaredRequest):
-    """Request of a stored run of ddjax 0.7, which also sorted nodes as texts, and numbered each snapshot alone."""
-
-
 @dataclasses.dataclass(frozen=True)
 class TopologyEntry(TitledEntry):
     """Registry entry that builds a graph, or a complete `Topology` with its mixing matrices.

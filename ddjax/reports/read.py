@@ -127,10 +127,6 @@ def _tabulate_source(source: Source, settings: Sequence[str]) -> ResultTable:
         targets = pd.to_numeric(goals.str.split(",").explode()).dropna()
     if metric == "accuracy" and not evaluations[metric].between(0, 1).all():
         raise InputError(f"{str(source.path)!r} has an accuracy outside 0 to 1")
-    if migrated := {run: values for run, values in record.migrated.items() if run in runs.index}:
-        flags = format_settings(pd.DataFrame.from_dict(migrated, orient="index"))
-        runs = flags.combine_first(runs)
-        names = list(dict.fromkeys([*flags, *names]))
     runs, names = _show_formulas(runs.copy(), names)
     runs = runs.assign(**{TITLE: runs["algorithm"].map(record.titles)})
     picked: frozenset[str] = frozenset()
@@ -317,6 +313,24 @@ def _tell_versions_apart(sweeps: list[ResultTable]) -> list[ResultTable]:
     return [rename(place, sweep) for place, sweep in enumerate(sweeps)] if changed else sweeps
 
 
+def _mark_outdated_runs(sweeps: list[ResultTable]) -> list[ResultTable]:
+    """If some runs have a corrected error, say so in their flag `VERSION`, so that no mean includes other runs."""
+    if not any(record.outdated for sweep in sweeps for record in sweep.records.values()):
+        return sweeps
+    marked = []
+    for sweep in sweeps:
+        outdated = {run: record.outdated for run, record in sweep.records.items() if record.outdated}
+        marks = [
+            f"known error of ddjax {outdated[run]}" if run in outdated else "no known error"
+            for run in sweep.cells.index
+        ]
+        if VERSION in sweep.names:
+            marks = [", ".join(filter(None, texts)) for texts in zip(sweep.cells[VERSION], marks, strict=True)]
+        names = [*dict.fromkeys([*sweep.names, VERSION])]
+        marked.append(sweep._replace(names=names, cells=sweep.cells.assign(**{VERSION: marks})))
+    return marked
+
+
 def _rename_runs(sweep: ResultTable, names: Mapping[str, str]) -> ResultTable:
     """Give the runs the new `names`, which must cover all of them."""
     return sweep._replace(
@@ -355,7 +369,7 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     sources = [*map(read_source, sources)]
     settings, tags = find_settings(sources)
     sweeps = [_tabulate_source(source, settings) for source in sources]
-    sweeps = _tell_namesakes_apart(_tell_versions_apart(sweeps))
+    sweeps = _tell_namesakes_apart(_mark_outdated_runs(_tell_versions_apart(sweeps)))
     metric = _common_metric(sweep.metric for sweep in sweeps)
     names = [*dict.fromkeys(name for sweep in sweeps for name in (*settings, *sweep.names) if name != FORMULAS)]
     copies = _list_copies(sweeps, names)

@@ -2,7 +2,6 @@
 
 import contextlib
 import csv
-import io
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,8 +12,8 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import PLAN, WARNINGS
-from ddjax.experiments.migration.corrections import describe_corrections
-from ddjax.experiments.migration.defaults import name_relevant_defaults
+from ddjax.experiments.migration.corrections import Job, describe_errors, examine_runs
+from ddjax.experiments.migration.names import rename_columns
 from ddjax.experiments.options.grids import FORMULAS, parse_formulas
 from ddjax.experiments.storage.code_changes import list_recorded_digests
 from ddjax.experiments.storage.files import find_newest
@@ -34,10 +33,11 @@ class RunRecord(NamedTuple):
       revision: the `REVISION` with which the run began.
       inputs: name → digest, for each file, dataset in memory and piece of the user's code.
       automatic: name → value, for the settings that ddjax chose, such as the size of the reference set.
-      warnings: what the run warned of when it began, such as weak settings; they are recorded since 0.8.
+      warnings: what the run warned of when it began, such as weak settings.
       saw_labels: whether the algorithm got the labels of the reference set.
       rule_title: the title of the user's consensus rule, if it has one.
       owners: name → the entry to which it belongs, for the parameters of the user's entries.
+      outdated: the version of ddjax that computed the run, if its results have an error that was corrected since.
     """
 
     revision: int
@@ -47,6 +47,7 @@ class RunRecord(NamedTuple):
     saw_labels: bool = False
     rule_title: str = ""
     owners: Mapping[str, str] = {}
+    outdated: str = ""
 
 
 class SweepRecord(NamedTuple):
@@ -57,7 +58,6 @@ class SweepRecord(NamedTuple):
       origin: the `command`, the `versions`, the `backend` and the `accelerators`.
       planned: names of the runs, in the order of the plan.
       levels: setting → its values as texts, in the order of the plan, if it has several.
-      migrated: run → its settings as texts, if an earlier version gave them other names or values in the tables.
       times: run → microseconds per device and step, summed over its accelerators.
       failures: a row of texts for each diverged or failed run, with `cell`, `status`, `reason` and its settings.
       selection: the rows of `selection.csv`, as texts.
@@ -65,14 +65,13 @@ class SweepRecord(NamedTuple):
       titles: name → title, for the user's algorithms.
       traces: the records of the user's traced code.
       warnings: corrected faults that concern the runs, and doubts about the selection.
-      settings: names of the settings; tables carry them since 0.9.
+      settings: names of the settings.
     """
 
     folder: str
     origin: dict[str, Any]
     planned: list[str]
     levels: dict[str, list[str]]
-    migrated: dict[str, dict[str, str]]
     times: dict[str, float]
     failures: list[dict[str, str]]
     selection: list[dict[str, str]]
@@ -87,6 +86,8 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
     """Make a record without tables, from the `stored` plan or record of a run, and from run name → its record."""
     present, traces = list_present_code(stored if "cells" in stored else {})
     traces = traces or [config[TRACES] for config in configs.values() if TRACES in config]
+    job: Job = "sweep" if "cells" in stored else "run"
+    errors = examine_runs(configs, job)
     runs = {
         name: RunRecord(
             config.get("revision", 0),
@@ -96,6 +97,7 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
             config.get("data", {}).get("reference", {}).get("labels", False),
             config.get("rule_title", ""),
             config.get("parameter_owners", {}),
+            config["versions"]["ddjax"] if name in errors else "",
         )
         for name, config in configs.items()
     }
@@ -104,14 +106,13 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
         origin={key: stored.get(key, default) for key, default in _ORIGIN.items()},
         planned=[*stored.get("cells", ())],
         levels={},
-        migrated={},
         times={},
         failures=[],
         selection=[],
         runs=runs,
         titles={config["flags"]["algorithm"]: config["title"] for config in configs.values() if "title" in config},
         traces=traces,
-        warnings=[*describe_corrections(folder or "run", configs.values())],
+        warnings=describe_errors(folder or "run", errors.values()),
     )
 
 
@@ -123,7 +124,6 @@ def _list_inputs(config: Mapping[str, Any], present: Mapping[str, str], traces: 
     inputs = {key: latest.get(key, digest) for key, digest in named} | config.get("data", {}).get("files", {})
     for label in config.get(TRACES, {}).get("objects", ()):  # an included object has no digest of its own
         inputs.setdefault(label.rpartition(" ")[2], "")
-    inputs |= name_relevant_defaults(config)  # so that runs with different defaults share no curve
     inputs |= {f"--{flag}": flags.get(flag, digest) for flag, digest in config.get(TRACES, {}).get("flags", {}).items()}
     for label, digest in list_recorded_digests(config).items():
         inputs[label.rpartition(" ")[2]] = present.get(label, digest)
@@ -146,11 +146,6 @@ def read_record(plan: StoredPlan, tables: tuple[pd.DataFrame, pd.DataFrame] | No
         raise InputError(f"{str(folder)!r} holds a convergence study; its summary.md has its tables and figures")
     with explain_read_errors(folder / "cells"):
         record = make_record(str(folder), plan.content, read_configs(folder))
-    migrated = {
-        run: {name: "" if value is None else str(value) for name, value in values.items()}
-        for run, values in plan.runs.items()
-        if values != plan.stored_runs[run]
-    }
     with explain_read_errors(find_newest(folder / "timings.csv"), REMEDY) as path:
         times = _sum_times(tables[0] if tables else read_texts(path, "cell", "us_per_device_step"))
     with explain_read_errors(find_newest(folder / "failures.csv"), REMEDY) as path:
@@ -161,8 +156,7 @@ def read_record(plan: StoredPlan, tables: tuple[pd.DataFrame, pd.DataFrame] | No
         warnings = [*map(str, json.loads(path.read_text("utf-8")))] if path.exists() else []
     return record._replace(
         levels=_list_levels(plan.runs.values()),
-        settings=[*dict.fromkeys(name for values in plan.stored_runs.values() for name in values)],
-        migrated=migrated,
+        settings=[*dict.fromkeys(name for values in plan.runs.values() for name in values)],
         times=times,
         failures=_list_rows(failures),
         selection=_list_rows(selection),
@@ -180,7 +174,7 @@ def _list_levels(runs: Iterable[dict[str, Any]]) -> dict[str, list[str]]:
 
 def _sum_times(timings: pd.DataFrame) -> dict[str, float]:
     timings = timings.set_index("cell").reindex(columns=["us_per_device_step", "accelerators"])
-    accelerators = pd.to_numeric(timings["accelerators"]).fillna(1)  # recorded since 0.7
+    accelerators = pd.to_numeric(timings["accelerators"]).fillna(1)
     times = pd.to_numeric(timings["us_per_device_step"]) * accelerators
     return {str(run): float(time) for run, time in times.dropna().items()}
 
@@ -194,40 +188,18 @@ def attach_record(results: pd.DataFrame, record: SweepRecord) -> pd.DataFrame:
 
     The record is one text, because pandas copies `attrs` in each operation.
     """
-    # The user may filter the table, and its settings are already migrated.
-    results.attrs[_ATTRIBUTE] = json.dumps(record._replace(planned=[], migrated={})._asdict())
+    # The user may filter the table.
+    results.attrs[_ATTRIBUTE] = json.dumps(record._replace(planned=[])._asdict())
     return results
 
 
 def find_record(results: pd.DataFrame) -> SweepRecord:
     """Return the record that a table carries; it is empty if the user has made the table."""
     attached = results.attrs.get(_ATTRIBUTE)
-    if isinstance(attached, dict):
-        return _upgrade_record(attached)
-    if not attached:
+    if not isinstance(attached, str):
         return make_record("", {}, {})
-    record = SweepRecord(**json.loads(attached))
+    record = SweepRecord(**{name: x for name, x in json.loads(attached).items() if name in SweepRecord._fields})
     return record._replace(runs={name: RunRecord(*values) for name, values in record.runs.items()})
-
-
-def _upgrade_record(texts: Mapping[str, str]) -> SweepRecord:
-    """Translate the texts of files that a table carried until 0.7, which users may have pickled with it."""
-    tables = {name: _parse_texts(io.StringIO(text)) for name, text in texts.items() if name.endswith(".csv")}
-    summary = json.loads(texts.get("configs", "{}"))
-    rates = summary.get("rates", {})
-    runs = {
-        name: RunRecord(summary["revisions"][name], inputs, {"learning_rate": rates[name]} if rates.get(name) else {})
-        for name, inputs in summary.get("inputs", {}).items()
-    }
-    return make_record(texts["folder"], json.loads(texts[PLAN]), {})._replace(
-        times=_sum_times(tables["timings.csv"]),
-        failures=_list_rows(tables["failures.csv"]),
-        selection=_list_rows(tables.get("selection.csv", pd.DataFrame())),
-        runs=runs,
-        titles=summary.get("titles", {}),
-        traces=summary.get(TRACES, []),
-        warnings=summary.get("warnings", []),
-    )
 
 
 @contextlib.contextmanager
@@ -246,7 +218,7 @@ def explain_read_errors(path: Path, remedy: str = "") -> Iterator[Path]:
 def read_texts(path: Path, *needed: str) -> pd.DataFrame:
     """Read a CSV file as texts; raise `ValueError` if it is malformed, or lacks a `needed` column."""
     with path.open(newline="", encoding="utf-8-sig") as file:
-        table = _parse_texts(file)
+        table = rename_columns(_parse_texts(file))
     if missing := {*needed} - {*table}:
         raise ValueError(f"it has no column {min(missing)!r}")
     return table

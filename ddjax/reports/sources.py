@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from ddjax.errors import InputError
+from ddjax.experiments.migration.names import rename_columns
+from ddjax.experiments.migration.origins import ORIGIN
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
@@ -96,7 +98,8 @@ def _read_location(location: str | os.PathLike) -> Source:
 def _read_sweep(folder: Path) -> Source:
     plan = read_plan(folder)
     path = find_newest(folder / "results.csv")
-    if not _has_current_tables(folder):
+    is_translated = ORIGIN in plan.content and any(folder.glob("cells/*"))
+    if is_translated or not _has_current_tables(folder):
         results, timings, failures = _read_tables(plan)
         return Source(results.to_frame(), read_record(plan, (timings, failures)), path)
     record = read_record(plan)
@@ -113,7 +116,7 @@ def _read_frame(results: pd.DataFrame) -> Source:
     if results.columns.has_duplicates:
         raise InputError(f"the table has several columns named {results.columns[results.columns.duplicated()][0]!r}")
     record = find_record(results)
-    results = results.reset_index(drop=True).rename(columns=str)
+    results = rename_columns(results.reset_index(drop=True).rename(columns=str))
     results.attrs = {}
     is_row_number = results.columns.str.fullmatch(r"(index|level_0|Unnamed: [\d.]+)?")  # as pandas names its index
     return Source(results.loc[:, ~is_row_number], record, Path(record.folder, "results"), is_table=True)

@@ -5,9 +5,10 @@ A checkpoint holds the whole state, so that a resumed run gives the same numbers
 
 import contextlib
 import functools
+import json
 import logging
-import math
 import os
+import re
 import shutil
 import sys
 import threading
@@ -24,15 +25,14 @@ from ddjax.backend.checksums import find_damage, write_checksums
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.retries import FULL_DISK
 from ddjax.errors import InputError, explain_long_path
+from ddjax.simulation import migration
 from ddjax.simulation.accounting import Bytes
-from ddjax.simulation.metrics import Measures
 from ddjax.simulation.runner import Evaluation
 from ddjax.simulation.simulation import Simulation, Snapshot
 from ddjax.version import __version__
 
 _FORMAT = 2  # incremented with each change of the saved arrays
 _BLOCK = 2**28  # bytes
-_CORRECTIONS_OF_SUMS = ".totals.loss_errors", ".totals.time_errors", ".totals.carried"
 _ORBAX = threading.RLock()
 
 
@@ -89,26 +89,31 @@ class Checkpoints:
         args = _import_orbax().args
         return self._manager.restore(step, args=args.Composite(state=args.StandardRestore(shapes))).state
 
-    def restore(
-        self,
-        simulation: Simulation,
-        upgrade: Callable[[Any], Any] = lambda state: state,
-        aliases: Callable[[str], Sequence[str]] = lambda path: (),
-        optional: Callable[[str], bool] = lambda path: False,
-    ) -> tuple[Snapshot, Evaluation]:
-        """Load the last snapshot and the last evaluation.
-
-        Args:
-          simulation: simulation whose state was saved.
-          upgrade: function that converts a state saved in the old checkpoint format 1 to the current format.
-          aliases: function that lists other paths for an array that the checkpoint lacks.
-          optional: function that says whether an array starts at zero if the checkpoint lacks it, and is dropped if
-            only the checkpoint has it.
+    def restore(self, simulation: Simulation) -> tuple[Snapshot, Evaluation]:
+        """Load the last snapshot of a `simulation`, and its last evaluation.
 
         Raises:
           InputError: if there is no checkpoint, or if the last checkpoint is damaged or was written by an incompatible
             version or for another simulation.
         """
+        with self._open_latest() as step:
+            return rebuild_checkpoint(
+                self._name(step), self._progress(step), simulation, functools.partial(self._read, step)
+            )
+
+    def _read_on_host(self, pattern: re.Pattern) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
+        """Return the arrays of the last checkpoint whose paths match, and its last evaluation as JSON."""
+        orbax = _import_orbax()
+        with self._open_latest() as step, orbax.PyTreeCheckpointer() as reader:
+            progress = self._progress(step)
+            paths = filter(pattern.fullmatch, progress["shapes"])
+            options = dict.fromkeys(paths, orbax.RestoreArgs(restore_type=np.ndarray))
+            request = orbax.args.PyTreeRestore(dict.fromkeys(options, 0), restore_args=options, partial_restore=True)
+            return reader.restore(self.directory.absolute() / str(step) / "state", request), progress["evaluation"]
+
+    @contextlib.contextmanager
+    def _open_latest(self) -> Iterator[int]:
+        """Yield the round of the last checkpoint, and explain the errors of reading it."""
         step = self.latest()
         if step is None:
             raise InputError(f"there is no checkpoint in {str(self.directory)!r}")
@@ -116,32 +121,7 @@ class Checkpoints:
             if step != self._verified and (damage := find_damage(self.directory / str(step))):
                 raise ValueError(damage)
             with _transfer_quietly():
-                progress = self._progress(step)
-                stored = progress["shapes"]
-                needed = arrays_by_path(
-                    Snapshot(simulation.shapes.state, simulation.shapes.messages, simulation.shapes.totals, 0.0)
-                )
-                spare = stored.keys() - needed.keys()
-                paths = {
-                    path: next((name for name in aliases(path) if name in spare), path)
-                    for path in needed.keys() - stored.keys()
-                }
-                # An optimizer or a mixer may have had further arrays, for which Orbax needs a place too.
-                dropped = [name for name in spare if "optimizer" in name or ".rows[" in name or optional(name)]
-                unused = {name: np.zeros(stored[name]) for name in dropped}
-
-                def read(shapes: dict[str, Any]) -> dict[str, Any]:
-                    arrays = self._read(step, unused | {paths.get(path, path): leaf for path, leaf in shapes.items()})
-                    return {path: arrays[paths.get(path, path)] for path in shapes}
-
-                shapes = stored | {path: stored[alias] for path, alias in paths.items() if alias in stored}
-                snapshot, evaluation = rebuild_checkpoint(
-                    self._name(step), progress | {"shapes": shapes}, simulation, read, optional
-                )
-            if progress["format"] == 1:
-                self._check(step, simulation.measure(snapshot.state), evaluation)
-                snapshot = snapshot._replace(state=upgrade(snapshot.state), totals=simulation.begin(snapshot.state))
-            return snapshot, evaluation
+                yield step
         except InputError:
             raise
         except Exception as error:  # Orbax and TensorStore raise many kinds of errors
@@ -153,38 +133,10 @@ class Checkpoints:
             raise UnreadableError(f"{self._name(step)} is damaged ({reason[:120]}); {remedy}") from None
 
     def _progress(self, step: int) -> dict[str, Any]:
-        """Read the metadata of a checkpoint: its format, training time, array shapes and last evaluation.
-
-        In the old format 1 (commit 442a648), the metadata hold only the evaluation, so the shapes are read from the
-        saved arrays.
-        """
-        orbax = _import_orbax()
+        """Read the metadata of a checkpoint: its format, training time, array shapes and last evaluation."""
         folder = self.directory.absolute() / str(step)
-        if not (folder / "evaluation").exists():
-            args = orbax.args.Composite(progress=orbax.args.JsonRestore())
-            return self._manager.restore(step, args=args).progress
-        last = self._manager.restore(step, args=orbax.args.Composite(evaluation=orbax.args.JsonRestore())).evaluation
-        with orbax.StandardCheckpointer() as reader:
-            shapes = {
-                name: list(array.shape) for name, array in reader.metadata(folder / "state").item_metadata.items()
-            }
-        return {"format": 1, "seconds_train": last["seconds_train"], "shapes": shapes, "evaluation": last}
-
-    def _check(self, step: int, measures: Measures, last: Evaluation) -> None:
-        """Raise `InputError` if the restored state's metrics `measures` differ from the saved evaluation `last`.
-
-        Checkpoints in the old format 1 store no hash of the data, so only the metrics reveal a changed dataset.
-        """
-        pairs = {
-            last.metric: (last.score.mean(), measures.score.mean()),
-            "disagreement": (last.disagreement, measures.disagreement),
-        }
-        for name, (saved_mean, mean) in pairs.items():
-            if not math.isclose(saved_mean, mean, rel_tol=0.02, abs_tol=1e-6):
-                raise InputError(
-                    f"{self._name(step)} does not fit the data as this version reads them: its {name} was "
-                    f"{saved_mean:.4g}, and is {mean:.4g} now; begin a new run in another --output_dir"
-                )
+        first = migration.read_first_progress(_import_orbax(), folder)
+        return first or json.loads((folder / "progress" / "metadata").read_text("utf-8"))
 
     def _name(self, step: int) -> str:
         return f"checkpoint {str(self.directory / str(step))!r}"
@@ -316,7 +268,6 @@ def rebuild_checkpoint(
     progress: dict[str, Any],
     simulation: Simulation,
     read: Callable[[dict[str, Any]], dict[str, Any]],
-    optional: Callable[[str], bool] = lambda path: False,
 ) -> tuple[Snapshot, Evaluation]:
     """Rebuild a snapshot and its evaluation.
 
@@ -325,12 +276,11 @@ def rebuild_checkpoint(
       progress: result of `describe_checkpoint`.
       simulation: simulation whose state was saved.
       read: function that maps path → shape with its sharding to path → array.
-      optional: as in `Checkpoints.restore`.
 
     Raises:
       InputError: the checkpoint was written by an incompatible version or for another simulation.
     """
-    if progress["format"] not in (1, _FORMAT):
+    if progress["format"] > _FORMAT:
         raise InputError(f"{source} was written by ddjax {progress['version']}; ddjax {__version__} cannot read it")
     # Counts stay on the host; other arrays are laid out for this mesh, which may differ from the mesh of the saved
     # run.
@@ -341,25 +291,15 @@ def rebuild_checkpoint(
         (simulation.shapes.state, simulation.shapes.totals),
         (simulation.layout, totals_layout),
     )
-    if progress["format"] == 1:
-        totals = None  # such checkpoints were written only at evaluations, where the totals are reset
-    elif ".totals.trained" not in progress["shapes"]:  # as in commit de43cb1
-        totals = totals._replace(trained=None)
     template = Snapshot(state, counts, totals, progress["seconds_train"])
     arrays = arrays_by_path(template)
-    new = {}
+    shapes, read = migration.upgrade_arrays(progress, arrays, read)
     for name, leaf in arrays.items():
-        if (saved_shape := progress["shapes"].get(name)) is None:
-            # Earlier releases stored no residuals of error feedback, no `rows_unseen`, and no corrections of sums.
-            if ".rows" in name or name.startswith(_CORRECTIONS_OF_SUMS) or optional(name):
-                new[name] = (
-                    leaf if isinstance(leaf, np.ndarray) else jnp.zeros(leaf.shape, leaf.dtype, device=leaf.sharding)
-                )
-                continue
+        if name not in shapes:
             raise InputError(f"{source} lacks the array {name}, which this run needs")
-        if saved_shape != list(leaf.shape):
-            raise InputError(f"{source} is from another run: {name} has shape {saved_shape}, not {list(leaf.shape)}")
-    restored = read({name: leaf for name, leaf in arrays.items() if name not in new}) | new
+        if shapes[name] != list(leaf.shape):
+            raise InputError(f"{source} is from another run: {name} has shape {shapes[name]}, not {list(leaf.shape)}")
+    restored = read(arrays)
     snapshot = jax.tree_util.tree_map_with_path(
         lambda path, leaf: restored.get(jax.tree_util.keystr(path), leaf), template
     )
@@ -367,11 +307,7 @@ def rebuild_checkpoint(
     scores = {name: np.array(last[name]) for name in ("score", "private_score") if last.get(name)}
     further = {name: np.array(values) for name, values in last.get("further_scores", {}).items()}
     evaluation = Evaluation(**last | scores | {"bytes": _bytes_from_json(last["bytes"]), "further_scores": further})
-    if totals and totals.trained is None and simulation.timing:
-        steps = snapshot.totals.info.steps
-        rounds = int(snapshot.state.round) - evaluation.round
-        snapshot = snapshot._replace(totals=snapshot.totals._replace(trained=(steps > 0) * rounds))
-    return snapshot, evaluation
+    return migration.upgrade_totals(source, progress, simulation, snapshot, evaluation), evaluation
 
 
 def arrays_by_path(snapshot: Snapshot) -> dict[str, Any]:

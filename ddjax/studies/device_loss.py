@@ -12,7 +12,6 @@ from jax.flatten_util import ravel_pytree
 
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.backend.precision import prefer_float64_hardware
-from ddjax.backend.unstable import list_constants
 from ddjax.data import Dataset
 from ddjax.errors import InputError
 from ddjax.experiments.options.identity import identify
@@ -95,7 +94,7 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         return evaluate(flat, lambda: jax.tree.map(lambda leaf: jnp.asarray(leaf)[row], converted[is_double]))
 
     with jax.enable_x64(True), explain_mistakes():
-        program, result = jax.make_jaxpr(lambda *inputs: compute(*inputs), return_shape=True)(flat, 0)
+        result = jax.eval_shape(lambda *inputs: compute(*inputs), flat, 0)
     if getattr(result, "shape", None) != ():
         raise InputError(f"the loss must return a scalar, got {jax.tree.map(lambda leaf: [*leaf.shape], result)}")
     if jnp.issubdtype(result.dtype, jnp.complexfloating):
@@ -104,8 +103,7 @@ def convert_device_loss(loss: DeviceLoss) -> dict[str, Any]:
         _check_mean(lambda flat: evaluate(flat, lambda: loss.data[0]), compute, flat, np.flatnonzero(devices == 0))
     name = CONVEX_LOSS if loss.convex else LOSS
     entry = ModelEntry(name, lambda *arguments: _LossModule(rows, compute), activates=False, scales=False)
-    traced = loss.function, str(program), rows.ravel(), [*map(np.asarray, list_constants(program))]
-    identity = identify(loss, sources=(traced, loss if loss.finite_sum else loss[:5]))
+    identity = identify(loss)
     x = np.arange(len(devices), dtype=float)[:, None]
     return {
         "models": BoundSpec(name, [NamedObject(MODELS, entry, identity.digest, identity)]),

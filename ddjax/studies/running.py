@@ -17,7 +17,6 @@ from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.migration.corrections import has_wrong_objective
 from ddjax.experiments.migration.presets import restore_presets
 from ddjax.experiments.options.conditions import ABSENT, escapes_condition
 from ddjax.experiments.options.grids import Grid, blaming, describe_grids, split_list
@@ -55,7 +54,7 @@ from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.reporter import Reporter
 from ddjax.sweeps.stored_code import mask_formula
-from ddjax.sweeps.stored_plan import read_configs, read_plan
+from ddjax.sweeps.stored_plan import read_plan
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 _MOST_TUNED = 3
@@ -201,7 +200,7 @@ def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> G
     )
     if "precision" in request.present:
         return request
-    precisions = {run.get("precision") for run in stored.stored_runs.values()}
+    precisions = {run.get("precision") for run in stored.runs.values()}
     if precisions == {"float32"}:
         reporter.say("note: this study continues in float32, in which it began")
     elif precisions != {"float64"} and _call_with_jax(request, reporter, jax.default_backend) == "tpu":
@@ -234,7 +233,7 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     if not sweep.scheduler:
         execution.configure_jax(process, own_process=reporter.own_process, shares_run=False)
     with waiting_for("planning the runs"):
-        stored = [*read_plan(folder).stored_runs.values()]
+        stored = [*read_plan(folder).runs.values()]
         derives = not study.target_error and not all(run.settings.learning_rate and run.settings.rounds for run in runs)
         if derives and not _is_finished(runs, stored, Inventory(folder, context.mirror)):
             drafts = _call_with_jax(request, reporter, plan_curves, runs, study)
@@ -260,11 +259,6 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
         return [], {}, code
     names = {run.name: stored.name for run, stored in zip(runs, store.cells, strict=True)}
     planned = [curve._replace(cells=[run._replace(name=names[run.name]) for run in curve.cells]) for curve in planned]
-    if any(map(has_wrong_objective, read_configs(folder).values())):
-        reporter.warn(
-            f"{str(folder)!r} has runs of an earlier version of ddjax, whose objective may differ from the printed one "
-            "(see CHANGELOG.md); repeat them in a new folder"
-        )
     with store.reading_runs():
         curves, summary = _collect_curves(planned, study, folder, reporter.command)
     _write_tables(folder, curves, summary)

@@ -173,6 +173,7 @@ def study_fields() -> dict[str, Field]:
         for name, field in list_fields().items()
         if (field.role not in (Role.OUTPUT, Role.EVALUATION) or name in ("clock", "evaluate_on"))
         and name not in unmeasured
+        and name != "uniform_start"  # the theory assumes it
         and field.alters != "messages"  # a study measures all devices in the same way
     }
     lists["evaluate_on"] = dataclasses.replace(lists["evaluate_on"], default="")

@@ -7,7 +7,7 @@ import itertools
 import json
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -18,14 +18,13 @@ from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.file_names import WARNINGS
-from ddjax.experiments.migration import defaults
-from ddjax.experiments.migration import sweeps as legacy
-from ddjax.experiments.migration.corrections import describe_corrections
+from ddjax.experiments.migration.corrections import describe_errors
+from ddjax.experiments.migration.inputs import is_read_differently
 from ddjax.experiments.migration.presets import restore_presets
+from ddjax.experiments.migration.sweeps import list_requested_names
 from ddjax.experiments.options import resolution
 from ddjax.experiments.options.conditions import BINDING, find_withheld
 from ddjax.experiments.options.distillation_weight import (
-    LIMIT_PRESET,
     describe_applied_weights,
     describe_default_weight,
     describe_missed_settings,
@@ -59,7 +58,7 @@ from ddjax.sweeps.reporter import Reporter
 from ddjax.sweeps.schedule import BatchQueue
 from ddjax.sweeps.shards import Shard
 from ddjax.sweeps.store import Store
-from ddjax.sweeps.stored_plan import StoredPlan, read_plan
+from ddjax.sweeps.stored_plan import read_plan
 from ddjax.sweeps.tables import csv_text
 from ddjax.sweeps.training_job import TrainingJob
 from ddjax.sweeps.worker import Job
@@ -86,11 +85,6 @@ def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tu
     return path, path.with_name(f"{path.name}-trials")
 
 
-def read_stored_runs(settings: SweepSettings, cells: Sequence[SweepRun]) -> list[dict[str, Any]]:
-    """Return the `SweepRun.values` of the runs or, with `--select`, of the trials that a sweep's folder already has."""
-    return read_plan(_find_first_folder(settings, cells)).list_values()
-
-
 def _find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Path:
     if settings.select:
         return _selection_folders(settings, cells)[1]
@@ -106,21 +100,13 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
 
 
 def plan_from_command_line(
-    command_line: GivenSettings, settings: SweepSettings, as_then: bool = False, **options: Any
+    command_line: GivenSettings, settings: SweepSettings, warn: Callable[[str], None]
 ) -> list[SweepRun]:
-    """Expand a command line into the runs of a sweep.
-
-    If `as_then` is true, the flags have the meanings and defaults of the earliest version of ddjax (see `legacy`).
-    `options` are the keyword-only arguments of `plan.plan_runs`.
-    """
+    """Expand a command line into the runs of a sweep; `warn` is as in `plan.plan_runs`."""
     common = {name: command_line.values[name] for name in WHOLE if name not in LISTED}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
-    presets = command_line.presets
-    if as_then:
-        presets = {**(presets or {}), LIMIT_PRESET: 0.0}
-        lists, settings = legacy.translate_legacy_lists(lists, settings)
-    with pin_presets(presets):
-        return plan.plan_runs(lists, common, settings, command_line.inherited, grids=command_line.grids, **options)
+    with pin_presets(command_line.presets):
+        return plan.plan_runs(lists, common, settings, command_line.inherited, warn=warn, grids=command_line.grids)
 
 
 class _Planner:
@@ -135,65 +121,47 @@ class _Planner:
         self.plans = {folder: read_plan(folder) for folder in folders}
         self._last: tuple[GivenSettings, list[SweepRun], list[str]] | None = None
 
-    def _find_plan(self, settings: SweepSettings, runs: Sequence[SweepRun]) -> StoredPlan:
-        folder = _find_first_folder(settings, runs)
-        return self.plans.get(folder) or read_plan(folder)
-
-    def _plan(self, request: GivenSettings, as_then: bool = False) -> tuple[list[SweepRun], list[str]]:
+    def _plan(self, request: GivenSettings) -> tuple[list[SweepRun], list[str]]:
         """Return the runs of a request, and the warnings about them."""
-        if self._last and self._last[0] is request and not as_then:
-            return self._last[1:]
-        settings = request.take(SweepSettings)
-        warnings: list[str] = []
+        if not (self._last and self._last[0] is request):
+            warnings: list[str] = []
+            self._last = (
+                request,
+                plan_from_command_line(request, request.take(SweepSettings), warnings.append),
+                warnings,
+            )
+        return self._last[1:]
 
-        def list_stored(runs: Sequence[SweepRun]) -> list[dict[str, Any]]:
-            return self._find_plan(settings, runs).list_values()
-
-        runs = plan_from_command_line(request, settings, as_then, warn=warnings.append, stored=list_stored)
-        if not as_then:
-            self._last = request, runs, warnings
-        return runs, warnings
-
-    def continues(self, request: GivenSettings, mirror: Mirror) -> bool:
-        """Return whether the folder of a request holds a sweep; raise `InputError` if that has other runs."""
+    def _locate(self, request: GivenSettings) -> tuple[SweepSettings, list[SweepRun]]:
+        """Return the settings of a sweep, with the folder that it continues, and its runs or its trials."""
         from ddjax.sweeps.selection import plan_trials  # slow to import
 
         settings = request.take(SweepSettings)
         runs, _ = self._plan(request)
-        stored = self._find_plan(settings, runs)
         first_runs = plan_trials(runs, settings) if settings.select else runs
+        if settings.output_dir or _find_first_folder(settings, runs).exists():
+            return settings, first_runs
+        for folder, stored in self.plans.items():  # a translation may have changed the names of the runs
+            if list_requested_names(stored.content) == {run.name for run in first_runs}:
+                return dataclasses.replace(settings, output_dir=str(folder).removesuffix("-trials")), first_runs
+        return settings, first_runs
+
+    def continues(self, request: GivenSettings, mirror: Mirror) -> bool:
+        """Return whether the folder of a request holds a sweep; raise `InputError` if that has other runs."""
+        settings, first_runs = self._locate(request)
+        folder = _find_first_folder(settings, self._plan(request)[0])
+        stored = self.plans.get(folder) or read_plan(folder)
         if stored.runs and stored.runs.keys() <= {run.name for run in first_runs}:
             return True
         return Store(stored.folder, first_runs, mirror, plan=stored).inventory.has_plan()
 
     def plan_runs(self, request: GivenSettings, reporter: Reporter) -> tuple[SweepSettings, list[SweepRun]]:
-        """Return the settings of the sweep and its runs; an old sweep without a name gets its folder."""
-        settings = request.take(SweepSettings)
-        path = self._find_legacy_sweep(request, settings)
-        runs, warnings = self._plan(request, as_then=path is not None)
+        """Return the settings of the sweep and its runs."""
+        runs, warnings = self._plan(request)
         for warning in warnings:
             reporter.warn(warning)
-        if path is None:
-            return settings, runs
-        reporter.say(
-            f"{path} holds a sweep that ddjax of commit {legacy.FIRST} began. The command keeps its meaning from that "
-            "version: --learning_rate is 0.05 by default, and fedmd stands for today's server_distillation.",
-        )
-        return dataclasses.replace(settings, output_dir=str(path)), runs
-
-    def _find_legacy_sweep(self, request: GivenSettings, settings: SweepSettings) -> Path | None:
-        """Return the folder of the sweep that a request continues, if the earliest version of ddjax began it."""
-        candidates = [stored for stored in self.plans.values() if stored.is_legacy]
-        if settings.select or not candidates:  # that version had no --select
-            return None
-        if settings.output_dir:
-            return candidates[0].folder
-        if resolve_sweep_folder("", self._plan(request)[0]).exists():
-            return None
-        # The names of the runs have changed since then, and with them the name of the default folder.
-        names = {run.name for run in self._plan(request, as_then=True)[0]}
-        matches = (stored for stored in candidates if legacy.upgraded_run_names(stored.list_values()) == names)
-        return next((stored.folder for stored in matches), None)
+        settings = request.take(SweepSettings)
+        return self._locate(request)[0] if self.plans and not settings.output_dir else settings, runs
 
 
 def plan_or_continue(
@@ -201,8 +169,7 @@ def plan_or_continue(
 ) -> tuple[GivenSettings, SweepSettings, list[SweepRun], Context]:
     """Expand a command line into the runs of a sweep, which may continue a stored sweep.
 
-    A stored sweep keeps its presets. If the earliest version of ddjax began it, its flags also keep their meanings: for
-    example, `fedmd` stands for `server_distillation` (see `legacy`).
+    A stored sweep keeps its presets.
 
     Returns:
       The command line with those presets, the settings of the sweep, its runs, and the context with the stored plans.
@@ -411,6 +378,8 @@ def execute(
         pool.job = job or TrainingJob(settings)
         with waiting_for("comparing your code with that of the stored runs"):
             check_prng_options(read_plan(path).content, pool.call(read_prng_options))  # on which fingerprints depend
+            if todo:
+                store.check_corrections(functools.partial(pool.call, is_read_differently))
             store.check_code(pool.trace)
         with waiting_for("loading the data and checking each program"):
             # Shards that divide the sweep must count the same batches, whenever they start.
@@ -462,7 +431,7 @@ def execute(
 
 
 def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Store:
-    """Check the runs against the folder, and warn of faults in the results that earlier versions stored there."""
+    """Check the runs against the folder, and warn of corrected errors in its results."""
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
         store = Store(
@@ -471,10 +440,8 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
         division = store.inventory.read_division() if context.shard.total > 1 else None
         store.verify_runs(_select_shard(store.distinct, context.shard, division))
         store.check_files()
-        corrections = describe_corrections(context.mirror.locate(path), store.read_configs().values())
-    if note := defaults.describe_conventions(store.conventions):
-        context.reporter.say(note)
-    for warning in corrections:
+        errors = [correction.describe() for _, correction in store.corrected]
+    for warning in describe_errors(context.mirror.locate(path), [errors]):
         context.reporter.warn(warning)
     return store
 
@@ -523,8 +490,6 @@ def _update_division(programs: Sequence[BatchQueue], store: Store, shard: Shard,
     recorded = store.inventory.read_division()
     if valid and recorded != valid:  # another array has divided the sweep in the meantime
         return valid
-    if store.has_unrecorded_shards and not recorded:  # its shards divided all runs, whether finished or not
-        finished = set()
     division = shard.divide(programs, finished, recorded)
     if division != recorded:
         store.record_division(division)

@@ -12,7 +12,6 @@ from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
-from ddjax.experiments.migration.presets import withhold_compressor
 from ddjax.experiments.options.device_counts import describe_formula, find_common_size, list_formulas
 from ddjax.experiments.options.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.functions import find_metrics
@@ -174,14 +173,13 @@ def plan_runs(
     inherited: Collection[str] = (),
     *,
     warn: Callable[[str], None] = warn_user,
-    stored: Callable[[list[SweepRun]], Iterable[Mapping[str, Any]]] = lambda runs: (),
     grids: Sequence[Grid] = (),
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
     Runs that differ only in settings that they do not use are merged: `--algorithm=local,dsgd --topology=ring,torus`
     makes three runs, because `local` uses no topology. An algorithm is left out under privacy or an attack that it
-    cannot apply. If the sweep's folder already has its runs without this condition, they stay in the sweep.
+    cannot apply.
 
     Args:
       lists: setting → its values as texts, or one text that separates them by commas.
@@ -189,8 +187,6 @@ def plan_runs(
       sweep: options of the sweep, of which `seeds`, `zip` and `exclude` are used here.
       inherited: settings from a flag file, which are accepted even if no run uses them.
       warn: function that is told which algorithms cannot apply a condition.
-      stored: function that returns the `SweepRun.values` of the runs in the sweep's folder. It receives all runs, as if
-        none were left out, because their names determine the default folder.
       grids: parts of the sweep, each of which overrides `lists`.
 
     Raises:
@@ -213,19 +209,12 @@ def plan_runs(
             warn(f"{grid.name} has only runs that are excluded, so its label is not used")
     if len(applicable) == len(candidates):
         return runs
-    # Earlier versions ran an algorithm without a condition that it cannot apply, and a stored sweep keeps its runs.
-    varying = [name for name in LISTED if name == "algorithm" or len(texts.get(name, ())) > 1]
-    varying += [name for grid in grids for name in grid.lists]
-    continued = _find_begun_algorithms(runs, make_runs(applicable), stored(runs), varying)
-    left_out = _describe_unmet([item for item in unmet if item[0] not in continued])
-    if not (applicable or continued):
+    left_out = _describe_unmet(unmet)
+    if not applicable:
         raise InputError(f"this sweep has no runs: {'; '.join(left_out) or 'all are excluded'}")
     for text in left_out:
         warn(f"{text}, so these runs are left out")
-    for text in _describe_unmet([item for item in unmet if item[0] in continued]):
-        warn(f"{text}; the folder keeps these runs, which are without this setting")
-    chosen = {*map(id, applicable)}
-    return make_runs(pair for pair in candidates if id(pair) in chosen or pair[0].algorithm in continued)
+    return make_runs(applicable)
 
 
 class _Combinations(NamedTuple):
@@ -308,7 +297,7 @@ def _expand_grids(
         with blaming(grid.name):
             for point in itertools.product(*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]):
                 texts = {name: text for part in point for name, text in part.items()}
-                values = withhold_compressor(_parse_point(texts, fields, claimed - grid.lists.keys()))
+                values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 written = Settings(**common, **values)
                 with share_results(tasks):
                     settings = complete_settings(written, values, values, checks_formulas=False)
@@ -370,21 +359,6 @@ def _check_used(names: Iterable[str], runs: Sequence[Mapping[str, Any]], strict:
             if users := describe_setting_users(name):
                 message += f"; it belongs to {users}"
             raise InputError(message)
-
-
-def _find_begun_algorithms(
-    runs: list[SweepRun], applicable: list[SweepRun], stored: Iterable[Mapping[str, Any]], names: list[str]
-) -> set[str]:
-    """Return the algorithms of which a stored run is among `runs`, but not among the `applicable` ones.
-
-    Runs are compared only in the settings `names`, because hyperparameter trials change some of the others.
-    """
-
-    def key(values: Mapping[str, Any]) -> tuple:
-        return tuple(values.get(name) for name in names)
-
-    begun = {*map(key, stored)} - {key(run.values) for run in applicable}
-    return {run.settings.algorithm for run in runs if key(run.values) in begun}
 
 
 def _describe_unmet(unmet: list[tuple[str, str, Any]]) -> list[str]:

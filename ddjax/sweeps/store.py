@@ -25,15 +25,16 @@ import pandas as pd
 from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
-from ddjax.data.digests import digest_path, upgrade_digests
+from ddjax.data.digests import digest_path
 from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
-from ddjax.experiments.migration import sweeps as legacy
-from ddjax.experiments.migration.defaults import choose_oldest, read_conventions, record_conventions
-from ddjax.experiments.options.conventions import Conventions
+from ddjax.experiments.migration import corrections
+from ddjax.experiments.migration import sweeps as migration
+from ddjax.experiments.migration.inputs import identify_sources, list_file_digests
+from ddjax.experiments.migration.origins import name_original
 from ddjax.experiments.options.grids import ANNOTATIONS
-from ddjax.experiments.options.settings import get_conventions, replace_conventions
+from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files, layout
 from ddjax.experiments.storage.configs import holds_sweep
 from ddjax.experiments.storage.mirror import Mirror
@@ -50,6 +51,7 @@ from ddjax.sweeps.portable_names import adopt_planned_values, name_for_job_array
 from ddjax.sweeps.stored_code import StoredCode
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs, read_plan
 from ddjax.sweeps.tables import Poll, Results, csv_text, read_tables
+from ddjax.version import FORMAT, REVISION
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
 _GRACE = 3.0  # seconds for which the last update of the tables may delay a signal
@@ -72,8 +74,6 @@ class Store:
         one in a job array, or if another version of ddjax or of the user's code began the sweep.
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
       inventory: what the folder holds.
-      has_unrecorded_shards: whether a release that recorded no division into shards began the sweep.
-      conventions: those of the release that began the sweep, which all `cells` have.
       postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
       workloads: name of a program's first run → its workload. `create` records them and adds those that were recorded
         before, so that a process need not build the runs that it does not execute.
@@ -115,20 +115,16 @@ class Store:
         _check_folder(self.path)
         saved = self._read_runs(fresh)
         plan = self._read_plan().content
-        self.has_unrecorded_shards = legacy.has_unrecorded_shards(plan)
-        records = read_configs(self.path).values() if self._has_damaged_plan else filter(None, [plan])
-        # The runs that a sweep has selected inherit the defaults of its trials.
-        inherited = [get_conventions(run.settings) for run in cells]
-        self.conventions = choose_oldest([*inherited, *map(read_conventions, records)])
-        if self.conventions != Conventions():
-            cells = [run._replace(settings=replace_conventions(run.settings, self.conventions)) for run in cells]
         self._code = StoredCode(plan, cells)
         self._planned = {run.name for run in fresh} if self._has_damaged_plan else {*saved}
         saved = adopt_planned_values(self._code.translate(saved), cells)
+        kept = migration.keep_defaults(cells, saved, plan)
+        fresh = [new if run is planned else run for planned, run, new in zip(cells, kept, fresh, strict=True)]
+        cells = kept
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
         renamed = [run._replace(name=names.get(run.name, new.name)) for run, new in zip(cells, fresh, strict=True)]
-        self.cells, self._earlier = legacy.match_stored_runs(self.path, saved, renamed)
+        self.cells, self._earlier = migration.match_stored_runs(self.path, saved, renamed, plan)
         stored = {planned.name: run for planned, run in zip(cells, self.cells, strict=True)}
         self._copies: list[tuple[SweepRun, SweepRun]] = []  # a run, and its copy for a further label
         for name, run in stored.items():
@@ -208,8 +204,10 @@ class Store:
         saved = self._code.translate(self._read_runs(self.cells))
         names = {*self._earlier, *(run.name for run in self.cells)}
         foreign = [settings for name, settings in saved.items() if name not in names and not split_copy(name)[1]]
-        if foreign and all(legacy.is_superseded(settings, self.cells) for settings in foreign):
+        if foreign and all(migration.is_superseded(settings, self.cells) for settings in foreign):
             return
+        if foreign and (reason := migration.explain_mismatch(foreign[0], self.cells, self._read_plan().content)):
+            raise InputError(f"cannot continue {self._mirror.locate(path)!r}: {reason}")
         if foreign and names < set(saved):
             raise InputError(
                 f"the folder {str(path)!r} has {format_count(len(foreign), 'run')} that this sweep leaves out; name a "
@@ -234,12 +232,40 @@ class Store:
     def check_files(self) -> None:
         """Raise `InputError` if a file has changed since the finished runs read it."""
         configs = self.read_configs()
-        for run in self.cells:
-            self._digests |= configs.get(run.name, {}).get("data", {}).get("files", {})
-        self._digests = upgrade_digests(self._digests, self.conventions.skips_hidden_files)
+        for config in (configs[run.name] for run in self.cells if run.name in configs):
+            if not config["data"].get("files", {}).keys() <= self._digests.keys():
+                self._digests |= list_file_digests(config)
         present = [path for path in self._digests if _is_available(path)]
-        digest = functools.partial(digest_path, skip_hidden=self.conventions.skips_hidden_files)
-        self.check_data({path: digest(find_local_copy(path)) for path in present})
+        self.check_data({path: digest_path(find_local_copy(path)) for path in present})
+
+    @functools.cached_property
+    def corrected(self) -> list[tuple[dict[str, Any], corrections.Correction]]:
+        """The record of each run that has begun, with each later correction that concerns it."""
+        plan = self._read_plan()
+        configs = self.read_configs()
+        if plan.content.get("revision", REVISION) < REVISION:
+            batches = self.inventory.read_checkpoints(self.inventory.list_checkpoints())
+            begun = self.inventory.list_finished().union(*(batch.rounds for batch in batches)) & plan.runs.keys()
+            configs |= {name: migration.sketch_config(plan.content, name) for name in sorted(begun - configs.keys())}
+        job: corrections.Job = "study" if plan.is_study else "sweep"
+        return [(config, item) for config in configs.values() for item in corrections.find_corrections(config, job)]
+
+    def check_corrections(self, is_misread: Callable[[Mapping[str, Any], Settings], bool]) -> None:
+        """Raise `InputError` if further runs would be mixed with results that have a corrected error.
+
+        `is_misread` is `is_read_differently`, wherever the runs are executed.
+        """
+        start = f"cannot continue {self._mirror.locate(self.path)!r}"
+        for config, correction in self.corrected:
+            raise InputError(f"{start}: {corrections.explain_refusal(config, correction)}")
+        configs = self.read_configs()
+        finished = [(configs[run.name], run.settings) for run in self.cells if run.name in configs]
+        earlier = {identify_sources(config): (config, x) for config, x in finished if config["revision"] < REVISION}
+        for config, settings in earlier.values():
+            if is_misread(config, settings):
+                raise InputError(
+                    f"{start}: {corrections.explain_refusal(config, corrections.describe_misreading(config))}"
+                )
 
     def check_code(self, trace: Callable[[SweepRun], Record]) -> None:
         """Raise `InputError` if a user's code has changed; `trace` returns its fingerprints in a run."""
@@ -317,6 +343,8 @@ class Store:
 
         Raise `InputError` if another process has begun a different sweep in the folder.
         """
+        if self.corrected:  # nothing is added, and the version that can finish the sweep must be able to read it
+            return
         self._refresh(INDEX)
         with self._mirror.guard(self.path, self._fetch_configs({run.name for run in self.cells})):
             self._check()
@@ -329,16 +357,18 @@ class Store:
             if self._has_damaged_plan:
                 self.write_files({layout.name_damaged(PLAN): stored.data or b""})
                 self._warn(f"{PLAN} in {self._mirror.locate(self.path)!r} was damaged, and is written anew")
-            began = {"began": legacy.FIRST} if stored.is_legacy else {}
         runs = {run.name: run.values | {"target_accuracy": run.settings.target_accuracy} for run in self.cells}
         runs |= self._earlier
-        plan = {"command": command, "cells": runs, **self._code.to_json(), **began, **environment}
-        plan |= record_conventions(self.conventions)
+        plan = {"command": command, "cells": runs, **self._code.to_json(), **environment}
+        plan |= {"revision": REVISION, "format": FORMAT}
+        if migration.KEPT in recorded:
+            plan[migration.KEPT] = recorded[migration.KEPT]
+        if original := name_original(PLAN, recorded):
+            self.write_files({original: stored.data or b""})
+            self._mirror.flush()
         if not self._has_damaged_plan:
             self.workloads = {name: Workload(**x) for name, x in recorded.get("workloads", {}).items()} | self.workloads
         plan["workloads"] = {name: self.workloads[name]._asdict() for name in sorted(self.workloads)}
-        if self.has_unrecorded_shards:
-            plan[legacy.UNRECORDED_SHARDS] = True
         self.write_files({PLAN: json.dumps(add_checksum(plan), indent=1) + "\n", **tables})
         (self.path / "cells").mkdir(exist_ok=True)
         self._mirror.flush()
@@ -521,7 +551,7 @@ class Store:
         try:
             table = pd.read_csv(self.path / "timings.csv", skipinitialspace=True).set_index("cell")
             return table["seconds_overhead"].astype(float).to_dict()
-        except (OSError, ValueError, KeyError):  # the table is missing or damaged, or an earlier version wrote it
+        except (OSError, ValueError, KeyError):  # the table is missing or damaged, or lacks the column
             return {}
 
     def _list_ended(self) -> tuple[set[str], set[str]]:
@@ -578,24 +608,14 @@ def upload_tables(mirror: Mirror, path: Path) -> None:
 
 
 def _fetch_configs(mirror: Mirror, plan: StoredPlan, planned: Collection[str] | None = None) -> list[str]:
-    """Download enough `config.json` of finished runs to check that a sweep may continue; return the files to read.
-
-    Only a text can name a file or a user's code, so one run stands for all that differ from it only in numbers. A run
-    that is not among the `planned` names may come from an earlier release, and is needed to find its new name.
-    """
-    stored = {*mirror.list_names(plan.folder)}
+    """Download the records of `StoredPlan.sample_runs`, and return the files to read."""
+    stored = mirror.list_names(plan.folder)
     if PLAN not in stored:
         return []
-    samples: dict[object, str] = {}
-    for name, values in plan.stored_runs.items():
-        config = f"cells/{name}/{CONFIG}"
-        if config not in stored:
-            continue
-        is_needed = legacy.needs_config(values) or (planned is not None and name not in planned)
-        texts = tuple((key, value) for key, value in values.items() if isinstance(value, str))
-        samples.setdefault(name if is_needed else texts, config)
-    mirror.fetch(plan.folder, [*samples.values()])
-    return [PLAN, *samples.values()]
+    finished = {name.split("/")[1] for name in stored if re.fullmatch(rf"cells/[^/]+/{re.escape(CONFIG)}", name)}
+    configs = [f"cells/{name}/{CONFIG}" for name in plan.sample_runs(finished, planned)]
+    mirror.fetch(plan.folder, configs)
+    return [PLAN, *configs]
 
 
 def _identifying_flags(saved: dict[str, Any]) -> dict[str, Any]:

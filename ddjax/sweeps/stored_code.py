@@ -9,7 +9,6 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ddjax.experiments.migration.objects import FORMULA, has_earlier_digest
 from ddjax.experiments.options.fields import Deferred
 from ddjax.experiments.options.objects import Code, list_code, list_included_files
 from ddjax.experiments.storage.code_changes import check_code, read_record
@@ -18,6 +17,7 @@ from ddjax.experiments.sweep_runs import SweepRun
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.stored_traces import StoredTraces
 
+FORMULA = "formula"  # the `Code.kind` of a function that a study has in the place of a number
 _UNNAMED = re.compile(r"^formula [0-9a-f]{6}\b")  # the text of a function that has neither a name nor a source file
 
 
@@ -50,8 +50,6 @@ class StoredCode:
             candidates = [code for code in unpaired if code.name == name]
             if (name, digest) in pairs or not candidates:
                 continue
-            if len(candidates) > 1:  # such as several formulas for one setting
-                candidates = [code for code in candidates if has_earlier_digest(code, digest)] or candidates
             pairs[name, digest] = candidates[0]
             unpaired.remove(candidates[0])
         return {key: code for key, code in pairs.items() if key in stored}
@@ -140,10 +138,7 @@ class StoredCode:
                 elif run.name in configs:
                     yield code, read_record(code, configs[run.name])
                 elif run.name in checkpoints:
-                    # Until commit bc3b1599, the hashes of code were among the inputs.
-                    saved = checkpoints[run.name]
-                    config = self._make_earlier_config(code) | {"code": saved["inputs"], "revision": 3}
-                    yield code, read_record(code, config | saved)
+                    yield code, read_record(code, self._name_stored_object(code) | checkpoints[run.name])
                 elif "parts" in planned:
                     # Another shard may be executing the run, unless the object has made runs fail.
                     is_replaced = code.is_passed and planned["digest"] != code.identity.digest
@@ -156,14 +151,14 @@ class StoredCode:
         for record in self._plan.get("identities", ()):
             if record["label"] == code.label and (record["digest"] == digest or not code.is_passed):
                 return record
-        return read_record(code, self._make_earlier_config(code))
+        return read_record(code, self._name_stored_object(code))
 
     def _find_stored_digest(self, code: Code) -> str:
         return next((digest for (_, digest), successor in self._successors.items() if successor == code), "")
 
-    def _make_earlier_config(self, code: Code) -> dict[str, Any]:
-        """Return what the plan of an earlier release says about an object, in the form of a `config.json`."""
-        return {"objects": f"{code.name}:{self._find_stored_digest(code)}", "versions": self._plan.get("versions", {})}
+    def _name_stored_object(self, code: Code) -> dict[str, Any]:
+        """Return the digest that the plan's runs have for an object, in the form of a `config.json`."""
+        return {"objects": f"{code.name}:{self._find_stored_digest(code)}"}
 
     def to_json(self) -> dict[str, Any]:
         """Return the entries of `sweep.json` that record the objects, after `check`."""

@@ -8,8 +8,8 @@ from typing import Any
 from ddjax.backend.checksums import parse_checked_json
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import CONFIG, PLAN
-from ddjax.experiments.migration import sweeps as legacy
-from ddjax.experiments.storage.configs import read_config
+from ddjax.experiments.migration.sweeps import list_needed_configs, upgrade_plan
+from ddjax.experiments.storage.configs import NoRunError, read_config
 
 _MALFORMED = ValueError, KeyError, TypeError, AttributeError
 
@@ -20,49 +20,57 @@ class StoredPlan:
     Attributes:
       folder: the folder.
       data: the bytes of the file; `None` if there is none.
-      content: its JSON object; empty if the file is missing or damaged.
-      stored_runs: name → settings as the file has them, for each run.
     """
 
     def __init__(self, folder: Path, data: bytes | None):
         self.folder = folder
         self.data = data
-        self.content: dict[str, Any] = {}
-        self.stored_runs: dict[str, dict[str, Any]] = {}
         try:
-            content = parse_checked_json(data or b"")
-            self.stored_runs = {name: {**values} for name, values in content["cells"].items()}
-            self.content = content
+            self._stored = parse_checked_json(data or b"")
+            self._runs = {name: {**values} for name, values in self._stored["cells"].items()}
         except _MALFORMED:
-            pass
+            self._stored = {}
+            self._runs = {}
 
     @functools.cached_property
-    def _migrated_runs(self) -> dict[str, dict[str, Any]] | None:
-        cells = self.folder / "cells"
+    def content(self) -> dict[str, Any]:
+        """The plan in today's form; empty if the file is missing or damaged."""
         try:
-            return {name: legacy.upgrade_run_values(values, cells / name) for name, values in self.stored_runs.items()}
+            return upgrade_plan(self._stored, self.folder)
+        except InputError:
+            raise
         except _MALFORMED:
-            return None
+            return {}
 
     @property
     def is_damaged(self) -> bool:
         """Whether the file exists, but cannot be read."""
-        return self.data is not None and (not self.content or self._migrated_runs is None)
+        return self.data is not None and not self.content
 
     @property
     def runs(self) -> dict[str, dict[str, Any]]:
         """Name → `SweepRun.values` with `target_accuracy`, for each run; empty if the file is missing or damaged."""
-        return self._migrated_runs or {}
-
-    @property
-    def is_legacy(self) -> bool:
-        """Whether the sweep was begun in the earliest format."""
-        return legacy.is_legacy_sweep(self.content)
+        return self.content.get("cells", {})
 
     @property
     def is_study(self) -> bool:
         """Whether the runs belong to a convergence study."""
-        return any("study_settings" in values for values in self.stored_runs.values())
+        return any("study_settings" in values for values in self._runs.values())
+
+    def sample_runs(self, finished: Collection[str], planned: Collection[str] | None = None) -> list[str]:
+        """Return enough of the `finished` runs to check by their records that the sweep may continue.
+
+        Only a text can name a file or a user's code, so one run stands for all that differ from it only in numbers.
+        The record of a run that is not among the `planned` names is needed to find its new name.
+        """
+        needed = {*list_needed_configs(self._stored)}
+        samples: dict[object, str] = {}
+        for name, values in self._runs.items():
+            if name in finished:
+                is_needed = name in needed or (planned is not None and name not in planned)
+                texts = tuple((key, value) for key, value in values.items() if isinstance(value, str))
+                samples.setdefault(name if is_needed else texts, name)
+        return [*samples.values()]
 
     def require_runs(self) -> dict[str, dict[str, Any]]:
         """Return `runs`; raise `InputError` if the file is damaged."""
@@ -71,10 +79,6 @@ class StoredPlan:
                 f"{str(self.folder / PLAN)!r} is damaged; restore it, or repeat the command with all runs of the sweep"
             )
         return self.runs
-
-    def list_values(self) -> list[dict[str, Any]]:
-        """Return the `SweepRun.values` of the runs."""
-        return [{name: x for name, x in values.items() if name != "target_accuracy"} for values in self.runs.values()]
 
 
 def read_plan(folder: Path, earlier: StoredPlan | None = None) -> StoredPlan:
@@ -100,6 +104,6 @@ def read_configs(folder: Path, omitted: Collection[str] = ()) -> dict[str, dict[
             continue
         try:
             configs[path.parent.name] = read_config(path.parent)
-        except InputError:
+        except NoRunError:
             raise InputError(f"{str(path)!r} is damaged; the command of the sweep repeats that run") from None
     return configs

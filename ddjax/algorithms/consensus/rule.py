@@ -109,11 +109,13 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
         raise InputError("a consensus rule must be a function (s, net, …) that names all its parameters")
     name = function.__name__
     settings = {item.name: item.name for item in parameters[2:]}
-    uses = (f"{STEP_SIZE}_schedule",) if STEP_SIZE in settings else ()
+    uses = [f"{STEP_SIZE}_schedule"] if STEP_SIZE in settings else []
+    if attributes.get("follows_start"):
+        uses.append("uniform_start")
     build = partial(_get_name, name, function, attributes.get("state"), attributes.get("draw"))
     if attributes.get("sends_probabilities"):  # only then, so that stored rules keep their digests
         build = partial(build, "sends_probabilities")
-    rule = ConsensusRule(name, build, uses=uses, settings=settings, function=function, **attributes)
+    rule = ConsensusRule(name, build, uses=tuple(uses), settings=settings, function=function, **attributes)
     if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings | {DATA: DATA})):
         raise InputError(
             f'{name}: state takes names, as in "z c", or a function (uniform) → dict or (uniform, data) → dict'

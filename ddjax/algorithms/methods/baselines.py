@@ -11,7 +11,6 @@ from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
-from ddjax.mixing.per_layer import KEEPS_EARLIER_SHAPES
 from ddjax.registry import Parameter
 
 
@@ -199,7 +198,7 @@ def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -
 
 
 def _is_factored(shape: tuple[int, ...], rank: int) -> bool:
-    return len(shape) == 2 and (rank * sum(shape) < math.prod(shape) or KEEPS_EARLIER_SHAPES.get())
+    return len(shape) == 2 and rank * sum(shape) < math.prod(shape)
 
 
 def _replace_nonzero_rows(old: jax.Array, new: jax.Array) -> jax.Array:

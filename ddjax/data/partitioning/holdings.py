@@ -76,7 +76,7 @@ def partition_examples(
         owner = dataset.owner[private]
         named = bool(dataset.owners)
         sizes = devices, new_devices
-        if new_devices and named and options.whole_owners and len(np.unique(owner)) < count:
+        if new_devices and named and len(np.unique(owner)) < count:
             with run_exclusively():
                 shares = _split_by_new_owners(choice, owner, sizes, examples_per_device, rng)
         else:

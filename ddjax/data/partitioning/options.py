@@ -30,10 +30,8 @@ class SplitOptions(NamedTuple):
     private_test: float = 0.0
     new_devices: float = 0.0
     audit: bool = False
-    whole_owners: bool = True
     extra_test: Any = None
     reading: ReadOptions = ReadOptions()
-    keep_clients: bool = True
 
     @property
     def external(self) -> bool:

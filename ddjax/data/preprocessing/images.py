@@ -40,7 +40,7 @@ def decode_images(
       mode: `L` (greyscale) or `RGB`; empty to use greyscale only if every image is greyscale.
       size: height and width of the result; empty to keep the size that all images share.
       default_size: height and width if `size` is empty and the images differ in size.
-      aligns: as `ReadingRules.aligns_jpeg`.
+      aligns: whether resizing leaves out the padding that the fast decoding of a JPEG file adds.
       dtype: `uint8` or `uint16`; with any other value, the result has 16 bits if any image has.
 
     Raises:

@@ -101,7 +101,7 @@ class FeatureExtractor(NamedTuple):
       include: names and digests of the Python files that were passed with `--include`.
       further: name and origin of each further model, whose features follow those of `model`.
       widths: number of features of each model.
-      raw_bytes: mean size of a raw example; 0 in the files of versions before 0.12.
+      raw_bytes: mean size of a raw example; 0 if it is unknown.
     """
 
     model: str

@@ -120,6 +120,7 @@ class Preprocessing(NamedTuple):
         opens_files = "documents" in raw.inputs or not (raw.columns or raw.inputs["tokens"] or "names" in raw.inputs)
         medium = next((name for key, name in _TEXT_FILES.items() if key in raw.inputs), "")
         options = options._replace(opens_files=opens_files, classes=self.classes, file_medium=medium)
+        options = options._replace(has_plain_rows=len(raw.inputs["shape"]) == 1 and "vocabulary_size" not in raw.inputs)
         recorded = self.extractor.options if self.extractor else {}
         return options._replace(**{name: getattr(options, name) or value for name, value in recorded.items()})
 
@@ -243,7 +244,7 @@ class Preprocessing(NamedTuple):
         columns = [column for column in self.columns if column.kind != "ignored"]
         used = self._find_columns(table, [column.name for column in columns])
         columns = [column._replace(name=name) for column, name in zip(columns, used, strict=True)]
-        x, notes = encode_columns(table, parse_as_trained(table, columns), columns, rules=options.rules)
+        x, notes = encode_columns(table, parse_as_trained(table, columns), columns)
         trained = {column.name.casefold() for column in self.columns} | {options.target_column.strip().casefold()}
         explained = (*table.unnamed, *table.classes)
         if new := [name for name in table.names if name.casefold() not in trained and name not in explained]:
@@ -306,7 +307,8 @@ class Preprocessing(NamedTuple):
             if len(shape) < 2 or inputs.keys() & {"sample_rate", "signals"}:
                 raise InputError(f"{path} holds images, but the models learned from other inputs")
             mode = "RGB" if shape[2:] == (3,) else "L"
-            x, notes = decode_images(x, path, mode, shape[:2], aligns=options.rules.aligns_jpeg, dtype=inputs["dtype"])
+            aligns = "keeps_jpeg_padding" not in inputs
+            x, notes = decode_images(x, path, mode, shape[:2], aligns=aligns, dtype=inputs["dtype"])
             x = x[..., None] if shape[2:] == (1,) else x
         elif examples.kind == "signals" or ("signals" in inputs and x.ndim == 3):
             check_channels(path, examples.source.get("channels", ()), inputs.get("channels", ()))

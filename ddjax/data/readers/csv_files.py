@@ -49,7 +49,6 @@ def read_table(
     comment: str = "",
     ignore_columns: str = "",
     column: str | None = None,
-    keeps_stray_quotes: bool = True,
 ) -> Table:
     """Read a table from a file, which may be compressed; cells are read as strings, and empty cells become null.
 
@@ -64,7 +63,6 @@ def read_table(
       ignore_columns: names of unused columns, joined by `+`; all other column names must be unique in the header.
       column: the user's name or position of a column, or an empty text; `None` if the table must have a header. The
         columns of a table without a header are named 1, 2, ….
-      keeps_stray_quotes: whether `protect_stray_quotes` applies.
 
     Raises:
       InputError: the file is missing or cannot be read, or the header or a row is malformed.
@@ -72,7 +70,7 @@ def read_table(
     import pyarrow as pa  # slow to import
 
     text = read_text(path, ".csv", encoding)
-    head, rows, lines, _, notes = split_cells(path, text, comment, column, keeps_stray_quotes)
+    head, rows, lines, _, notes = split_cells(path, text, comment, column)
     columns = [_make_column([row[place] for row in rows]) for place in range(len(head))]
     table = make_table(path, pa.table(columns, head), ignore_columns)
     # A comma at the end of each row makes an empty column.
@@ -86,7 +84,6 @@ def split_cells(
     text: str,
     comment: str = "",
     column: str | None = None,
-    keeps_stray_quotes: bool = True,
     separator: str = "",
 ) -> Cells:
     """Find the header and the rows in the `text` of a file, as `read_table` describes it.
@@ -105,8 +102,7 @@ def split_cells(
         text = "\n".join("" if number in comments else line for number, line in enumerate(written, 1))
     excel = _EXCEL.match(text)
     text = text[excel.end() :] if excel else text
-    if keeps_stray_quotes:
-        text = protect_stray_quotes(text)
+    text = protect_stray_quotes(text)
     separator, skipped = find_layout(text, excel[1] if excel else separator)
     rows: list[list[str]] = []
     lines: list[int] = []

@@ -23,7 +23,6 @@ from ddjax.data.readers.formats import (
     split_suffix,
     walk,
 )
-from ddjax.data.reading_rules import ReadingRules
 from ddjax.errors import InputError
 
 Parts = tuple[str, ...]  # names of the folders below the root, and of the file
@@ -31,7 +30,6 @@ Parts = tuple[str, ...]  # names of the folders below the root, and of the file
 _SHARD = re.compile(r"(.*?)[-_.]?\d+-of-\d+.*")  # as the package `datasets` names them: train-00000-of-00002
 _ANONYMOUS_SHARD = re.compile(r"part\W.*|[0-9a-f]{32}-\d+")  # as Spark, Dask and pandas name them
 _SPLIT_AFFIX = re.compile(r"^(train|test)[-_. ]+|[-_. ]+(train|test)$", re.IGNORECASE)
-_TODAY = ReadingRules()
 _AMBIGUOUS = ("val", "dev", "eval")  # words for splits that may also name a device
 _INDEXES = ("state.json", "dataset_info.json", "dataset_dict.json", "_SUCCESS")  # files that list other files
 
@@ -55,9 +53,7 @@ class DataFile(NamedTuple):
     constants: Mapping[str, str | None] = {}
 
 
-def find_files(
-    path: str, file_format: str, only: Sequence[Parts] = (), rules: ReadingRules = _TODAY
-) -> tuple[list[DataFile], list[str]]:
+def find_files(path: str, file_format: str, only: Sequence[Parts] = ()) -> tuple[list[DataFile], list[str]]:
     """Find the files of a dataset, and determine the split and the device to which each file belongs.
 
     A word such as `train` or `test` in the name of a folder or a file gives the split; without such a word, the split
@@ -68,7 +64,6 @@ def find_files(
       path: path of a file or a folder.
       file_format: format of the files, from `formats.detect_format`.
       only: the files of the folder that are considered; empty for all.
-      rules: rules of the readers.
 
     Returns:
       The files of the dataset in sorted order, and the names of the skipped files (not counting hidden files).
@@ -88,7 +83,7 @@ def find_files(
     else:
         if file_format != "leaf" and not (_has_pair(members) or any(parts[-1] == "state.json" for parts in everything)):
             _check_one_format(path, everything, members)
-        splits = _split_by_words(path, members, rules)
+        splits = _split_by_words(path, members)
     devices = {} if file_format == "idx" else _name_devices(splits, file_format)
     files = [
         DataFile(root.joinpath(*parts), split, devices.get(parts, ""), "/".join(parts), _read_constants(parts))
@@ -102,14 +97,12 @@ def open_files(
     file_format: str,
     read: Callable[[str, Sequence[DataFile]], Any],
     only: Sequence[Parts] = (),
-    *,
-    rules: ReadingRules,
 ) -> Splits:
     """Find the files of a dataset with `find_files`, and return its splits without reading them yet.
 
     When a split is needed, it is read by `read(name, files)`, where `name` identifies the split in errors.
     """
-    files, skipped = find_files(path, file_format, only, rules)
+    files, skipped = find_files(path, file_format, only)
     readers = {}
     for split in dict.fromkeys(file.split for file in files):
         members = [file for file in files if file.split == split]
@@ -234,7 +227,7 @@ def _find_joined_mark(parts: Parts) -> _Mark:
     return _Mark()
 
 
-def _split_by_words(path: str, members: Sequence[Parts], rules: ReadingRules) -> dict[Parts, str]:
+def _split_by_words(path: str, members: Sequence[Parts]) -> dict[Parts, str]:
     """Assign files to splits by words such as `train` in their paths; files that are to be skipped get no split."""
     constants = [pair for parts in members for pair in _read_constants(parts).items()]
     split_keys = {key for key, _ in constants} - {
@@ -242,8 +235,7 @@ def _split_by_words(path: str, members: Sequence[Parts], rules: ReadingRules) ->
     }
     names = {"/".join(parts).lower() for parts in members}
     marks = {parts: _find_mark(parts, names, split_keys) for parts in members}
-    if rules.finds_further_splits:
-        marks |= {parts: _find_joined_mark(parts) for parts, mark in marks.items() if not mark.word}
+    marks |= {parts: _find_joined_mark(parts) for parts, mark in marks.items() if not mark.word}
     training = [parts for parts, mark in marks.items() if SPLIT_WORDS.get(mark.word) == "train"]
     unmarked = [parts for parts, mark in marks.items() if not mark.word]
     if not training:

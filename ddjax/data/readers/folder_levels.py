@@ -14,17 +14,17 @@ _CLASS_STEMS = {"", "c", "n", "class", "label", "category", "digit", "grade"}
 _UNLABELLED = {"unsup", "unlabeled", "unlabelled"}  # as in the reviews of IMDb
 
 
-def assign_splits(folders: Collection[Folder], pairs_unlike_names: bool = True) -> dict[Folder, str]:
+def assign_splits(folders: Collection[Folder]) -> dict[Folder, str]:
     """Return the split of each folder; a folder that lies beside the splits, or holds unlabelled files, is left out.
 
-    With `pairs_unlike_names`, folders such as `trainset` and `Test Data` are splits, too.
+    Folders such as `trainset` and `Test Data` are splits, too.
     """
     children: dict[Folder, set[str]] = collections.defaultdict(set)
     for folder in folders:
         for depth, name in enumerate(folder):
             children[folder[:depth]].add(name)
     marks = {parent: _mark_splits(parent, children) for parent in children}
-    for parent, names in children.items() if pairs_unlike_names else ():
+    for parent, names in children.items():
         plain = {name: find_plain_split(name) for name in names}
         if _has_test_split(plain) and not _has_test_split(marks[parent]):
             marks[parent] = plain
@@ -120,13 +120,3 @@ def find_matching_level(folders: Collection[Folder], classes: Collection[str]) -
     levels = reversed(range(max(map(len, folders))))
     matches = {level: len(list_names(folders, level).intersection(classes)) for level in levels}
     return max((level for level in matches if matches[level]), key=matches.__getitem__, default=None)
-
-
-def assign_top_splits(folders: Collection[Folder]) -> tuple[dict[Folder, str], int]:
-    """Return the splits and the level of the classes as ddjax 0.5 read them, for the work that it has stored."""
-    splits = {folder: SPLIT_WORDS.get(folder[0].lower(), "") for folder in folders if folder}
-    training = [folder for folder in splits if splits[folder] == "train"]
-    if training and ({*splits.values()} - {"train", ""} or any(len(folder) > 1 for folder in training)):
-        return {folder: split for folder, split in splits.items() if split}, 1
-    is_one_split = len(list_names(splits, 0)) == 1 and all(splits.values())
-    return dict.fromkeys(splits, "train"), int(is_one_split)

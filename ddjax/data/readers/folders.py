@@ -24,7 +24,6 @@ from ddjax.data.readers.listings import (
 )
 from ddjax.data.readers.masks import find_masks
 from ddjax.data.readers.tables import open_label_tables, open_tables
-from ddjax.data.reading_rules import OLDEST_RULES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import Table, parse_position
 from ddjax.errors import InputError
@@ -64,11 +63,7 @@ def open_folder(options: ReadOptions, path: str) -> Splits:
         return open_tables(options, path)
     names_column = options.input_key or (options.target_column and parse_position(options.target_column) is None)
     splits, level = _divide_files(options, listing)
-    masks = (
-        find_masks(listing.root, listing.files)
-        if listing.medium == "images" and options.rules.checks_class_folders
-        else []
-    )
+    masks = find_masks(listing.root, listing.files) if listing.medium == "images" else []
     if tables and not options.unlabeled:
         if level is None or names_column:
             return open_label_tables(options, path, tables)
@@ -113,7 +108,7 @@ def _prefers_table(
     options: ReadOptions, listing: Listing, tables: Sequence[Parts], training: Sequence[Parts], level: int
 ) -> bool:
     """Return whether a table has the labels of the files, although the folders on this level may be classes."""
-    if options.target_column or not options.rules.checks_class_folders:
+    if options.target_column:
         return False
     folders = levels.list_names({parts[:-1] for parts in training}, level)
     are_parts = levels.are_part_names(folders) or levels.are_owner_names(folders)
@@ -150,20 +145,14 @@ def _masks_error(options: ReadOptions, listing: Listing, masks: Sequence[Parts])
 def _divide_files(options: ReadOptions, listing: Listing) -> tuple[dict[str, list[Parts]], int | None]:
     """Return the files of each split, and the level of the classes in the training split, if it has any."""
     folders = {parts[:-1] for parts in listing.files}
-    level: int | None = None
-    if not options.rules.finds_class_level:
-        split_of, level = levels.assign_top_splits(folders)
-    else:
-        split_of = levels.assign_splits(folders, options.rules.finds_further_splits)
+    split_of = levels.assign_splits(folders)
     splits: dict[str, list[Parts]] = {}
     for parts in listing.files:
         if split := split_of.get(parts[:-1]):
             splits.setdefault(split, []).append(parts)
     if "train" not in splits:
         return {"train": listing.files}, None
-    if level is None:
-        level = _choose_level(options, listing.path, [parts[:-1] for parts in splits["train"]])
-    return splits, level
+    return splits, _choose_level(options, listing.path, [parts[:-1] for parts in splits["train"]])
 
 
 def _choose_level(options: ReadOptions, path: str, files: Sequence[Folder]) -> int | None:
@@ -203,7 +192,7 @@ def _open_classes(
     if not (options.new or options.unlabeled):
         _check_options(options, listing, training)
     classes = levels.list_names(training, level)
-    varying = levels.list_varying_levels(training) if options.rules.finds_class_level else []
+    varying = levels.list_varying_levels(training)
     owner_levels = _choose_owner_levels(options, training, varying, level)
     notes = [] if options.new else _describe_layout(listing, training, level, owner_levels)
     readers = {}
@@ -314,18 +303,6 @@ def _make_table(
     fields = {} if level is None else {_TARGET: [parts[level] for parts in files]}
     owners = [_name_owner(parts[:-1], owner_levels) for parts in files] if owner_levels else []
     return make_file_table(options, listing, path, files, fields, owners)
-
-
-def find_misread_classes(path: str) -> set[str]:
-    """Return the clients, domains or splits that ddjax 0.5 took for the classes of a folder of images."""
-    listing = list_folder(ReadOptions(rules=OLDEST_RULES), path)
-    if not listing.files:
-        return set()
-    names = []
-    for options in (ReadOptions(rules=OLDEST_RULES), ReadOptions()):
-        splits, level = _divide_files(options, listing)
-        names.append(levels.list_names([parts[:-1] for parts in splits["train"]], level or 0))
-    return names[0] if names[0].isdisjoint(names[1]) else set()
 
 
 _ENTRY = DatasetEntry(

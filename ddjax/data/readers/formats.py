@@ -108,11 +108,9 @@ def choose_medium(media: Iterable[str]) -> str:
     return next((medium for medium in MEDIA if 5 * counts[medium] > counts.total()), "")
 
 
-def find_bare_texts(
-    root: Path, files: Sequence[tuple[str, ...]], allows_checksums: bool = True
-) -> list[tuple[str, ...]]:
+def find_bare_texts(root: Path, files: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
     """Return the text files without a suffix, as in 20 Newsgroups, if they are most of these files."""
-    forms = (_BARE_NAME, _NAME_WITH_CHECKSUM) if allows_checksums else (_BARE_NAME,)
+    forms = (_BARE_NAME, _NAME_WITH_CHECKSUM)
     examples = [parts for parts in files if not _DOCUMENTATION.fullmatch(parts[-1])]
     bare = [parts for parts in examples if any(form.fullmatch(parts[-1]) for form in forms)]
     if 2 * len(bare) <= len(files):

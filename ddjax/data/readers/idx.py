@@ -60,7 +60,7 @@ def read_idx_folder(request: ReadOptions, path: str) -> Dataset:
 
 
 def _open_idx(options: ReadOptions, path: str) -> Splits:
-    return open_files(path, "idx", partial(_read_split, path, options.unlabeled), rules=options.rules)
+    return open_files(path, "idx", partial(_read_split, path, options.unlabeled))
 
 
 def _read_split(path: str, unlabeled: bool, name: str, files: Sequence[DataFile]) -> Examples:

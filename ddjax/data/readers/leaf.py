@@ -36,7 +36,7 @@ def read_leaf(request: ReadOptions, path: str) -> Dataset:
 
 
 def _open_leaf(options: ReadOptions, path: str) -> Splits:
-    return open_files(path, "leaf", partial(_read_split, options), rules=options.rules)
+    return open_files(path, "leaf", partial(_read_split, options))
 
 
 def _read_split(options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:
@@ -47,7 +47,7 @@ def _read_split(options: ReadOptions, path: str, files: Sequence[DataFile]) -> E
         raise InputError(f"{files[0].path} has no user with examples")
     examples = concatenate_examples(path, users)
     x, y = examples.x, examples.y
-    if not options.rules.recognizes_leaf_inputs or options.sample_rate or options.task == NEXT_TOKEN:
+    if options.has_plain_rows or options.sample_rate or options.task == NEXT_TOKEN:
         return examples
     if x.shape[1:] == (784,) and x.dtype.kind == "f" and 0 <= x.min() <= x.max() <= 1 and not options.as_given:
         return examples._replace(x=x.reshape(-1, 28, 28), notes=("rows of 784 numbers are read as 28×28 pixels",))

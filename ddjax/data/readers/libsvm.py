@@ -39,9 +39,7 @@ def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
 
 
 def _build_dataset(options: ReadOptions, path: str) -> Dataset:
-    # Stored runs were read without these options.
-    unlabeled = options.unlabeled and options.rules.adapts_reference
-    options = options._replace(partition="", owner_key="", unlabeled=unlabeled, new=False)
+    options = options._replace(partition="", owner_key="", new=False)
     return assemble_dataset(_open_libsvm(options, path), options)
 
 

@@ -49,16 +49,15 @@ def select_examples(options: ReadOptions, path: str, root: Path, everything: Seq
     media = {parts: find_medium(parts) for parts in everything}
     medium = choose_medium(media.values())
     files = [parts for parts in everything if medium and media[parts] == medium]
-    if options.rules.reads_signals:
-        has_few_media = len(files) < len(everything) / 10
-        if has_few_media and (bare := find_bare_texts(root, everything, options.rules.allows_checksum_suffixes)):
-            medium, files = "texts", bare
-        candidates = files if medium == "texts" and options.file_medium != "texts" else []
-        if options.file_medium == "signals" and medium in ("", "texts"):
-            tables = [parts for parts in everything if format_by_name(parts) == "csv"]
-            candidates = tables if len(tables) > 2 * len(files) else files
-        if are_signals([os.path.join(root, *parts) for parts in candidates], options):
-            medium, files = "signals", candidates
+    has_few_media = len(files) < len(everything) / 10
+    if has_few_media and (bare := find_bare_texts(root, everything)):
+        medium, files = "texts", bare
+    candidates = files if medium == "texts" and options.file_medium != "texts" else []
+    if options.file_medium == "signals" and medium in ("", "texts"):
+        tables = [parts for parts in everything if format_by_name(parts) == "csv"]
+        candidates = tables if len(tables) > 2 * len(files) else files
+    if are_signals([os.path.join(root, *parts) for parts in candidates], options):
+        medium, files = "signals", candidates
     examples = {*files}
     return Listing(path, root, medium, files, [parts for parts in everything if parts not in examples])
 

@@ -1,6 +1,5 @@
 """Columns that name local files, as in Kaggle's `labels.csv` and Hugging Face's `metadata.csv`."""
 
-import itertools
 import os
 import re
 from collections.abc import Sequence
@@ -23,7 +22,6 @@ from ddjax.text_files import read_text
 
 _SAMPLE = 20  # rows by which a column of names is recognized
 _TABLE_FOLDER = re.compile(r"meta.*|annotations?|labels?|lists?|splits?|csvs?|tables?", re.IGNORECASE)
-_OMITTED_SUFFIXES = (".jpg", ".jpeg", ".png", ".tif", ".wav", ".flac", ".ogg", ".mp3")
 
 
 def make_file_column(paths: Sequence[str], medium: str, encoding: str) -> Any:
@@ -54,15 +52,12 @@ def open_named_files(table: Table, path: Path, options: ReadOptions, index: File
     is_only_input = bool(chosen) or len({*table.names} - table.unnamed) <= 2
     samples = {name: _draw_names(table, name) for name in table.names if name not in reserved and chosen in ("", name)}
     with_suffixes = [name for name, sample in samples.items() if sample and all(find_medium((x,)) for x in sample)]
-    may_have_ids = is_only_input or (index and options.rules.indexes_files)
+    may_have_ids = is_only_input or index
     for name in with_suffixes or [name for name, sample in samples.items() if sample and may_have_ids]:
         filled = table.without_empty_rows()
         names = [*map(_clean_name, filled.data[name].to_pylist())]
-        if options.rules.indexes_files:
-            search = index or _index_surroundings(path, bool(with_suffixes))
-            paths = _locate_files(filled, path, names, search, options)
-        else:
-            paths = _search_fixed_places(path, names, ("",) if with_suffixes else _OMITTED_SUFFIXES)
+        search = index or _index_surroundings(path, bool(with_suffixes))
+        paths = _locate_files(filled, path, names, search, options)
         if with_suffixes:
             is_input = is_only_input or any(paths)
         else:  # a few numbers or words may be the names of files by chance
@@ -115,21 +110,6 @@ def _find_file(folder: Path, name: str) -> str:
     return path if find_medium((name,)) and os.path.isfile(path) else ""
 
 
-def _search_fixed_places(table: Path, names: Sequence[str], suffixes: Sequence[str]) -> list[str]:
-    """Do what `_locate_files` does, as ddjax 0.6 did: all files lie in one folder beside the table."""
-    split = "test" if "test" in split_suffix(table.name)[0].lower() else "train"
-    beside = [Path(entry.path) for entry in os.scandir(table.parent) if entry.is_dir()]
-    beside += [folder / folder.name for folder in beside if (folder / folder.name).is_dir()]
-
-    def rank(place: tuple[Path, str]) -> tuple[int, bool, bool]:
-        folder, suffix = place
-        count = sum(bool(_find_file(folder, name + suffix)) for name in names[:_SAMPLE])
-        return count, folder == table.parent, split in folder.name.lower()
-
-    folder, suffix = max(itertools.product([table.parent, *sorted(beside)], suffixes), key=rank)
-    return [_find_file(folder, name + suffix) for name in names]
-
-
 def _open_column(table: Table, name: str, names: Sequence[str], paths: Sequence[str], options: ReadOptions) -> Table:
     if missing := [row for row, path in enumerate(paths) if not path]:
         suffix = "" if find_medium((names[missing[0]],)) else os.path.splitext(max(paths))[1]
@@ -139,11 +119,7 @@ def _open_column(table: Table, name: str, names: Sequence[str], paths: Sequence[
             "holds both the table and its files"
         )
     medium = find_medium((os.path.basename(paths[0]),))
-    if (
-        medium == "texts" != options.file_medium
-        and options.rules.reads_signals
-        and are_signals(paths, options._replace(input_key=""))
-    ):
+    if medium == "texts" != options.file_medium and are_signals(paths, options._replace(input_key="")):
         medium = "signals"
     return table._replace(
         data=table.data.set_column(table.names.index(name), name, make_file_column(paths, medium, options.encoding)),

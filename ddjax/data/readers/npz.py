@@ -84,7 +84,7 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
         return open_arrays(path)
     path = str(path)
     if Path(path).expanduser().is_dir():
-        return open_files(path, "npz", partial(_read_devices, options), rules=options.rules)
+        return open_files(path, "npz", partial(_read_devices, options))
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
         names = [*_list_arrays(archive)]
     if options.new:

@@ -1,4 +1,4 @@
-"""Quick parsing of signals that have only finite numbers below an optional header, as ddjax 0.7 required."""
+"""Quick parsing of signals that have only finite numbers below an optional header."""
 
 import re
 from collections.abc import Sequence

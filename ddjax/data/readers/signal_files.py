@@ -58,7 +58,7 @@ def are_signals(files: Sequence[str | Path], options: ReadOptions) -> bool:
     """
     probed = files[:: len(files) // _PROBED_FILES + 1]
     matches = [holds_only_numbers(file) for file in probed]
-    if options.rules.reads_signals_as_tables and not options.input_key:
+    if not options.input_key:
         matches = [match or _has_channels(Path(file), options) for match, file in zip(matches, probed, strict=True)]
     return 2 * sum(matches) > len(probed)
 
@@ -109,7 +109,7 @@ def read_signals(
         if signal.values.shape[1] != width:
             raise InputError(f"{file} has {signal.values.shape[1]} numbers in a row, but {files[0]} has {width}")
         check_channels(file, signal.channels, names)
-    if options.rules.reads_signals_as_tables and not (options.new or options.unlabeled):
+    if not (options.new or options.unlabeled):
         ignored = {name for signal in signals for name in signal.ignored}
         for name in parse_column_names(options.ignore_channels, ignored):
             if name not in ignored:
@@ -133,8 +133,6 @@ def _summarize_notes(files: Sequence[Path], signals: Sequence[_Signal]) -> Itera
 
 def _read_signal(options: ReadOptions, file: Path) -> _Signal:
     text = read_text(str(file), ".txt", options.encoding)
-    if not options.rules.reads_signals_as_tables:
-        return _Signal(*parse_plain_signal(file, text))
     text = _clean_lines(text, options.comment)
     signal = _parse_plain(file, text, options.ignore_channels) or _parse_table(file, text, options.ignore_channels)
     first, later = np.split(signal.values, [1])

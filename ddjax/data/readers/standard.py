@@ -214,8 +214,7 @@ def read_shakespeare(request: ReadOptions, roles: int = 0) -> Dataset:
     test = [rows[len(rows) * 4 // 5 + characters.WINDOW - 1 :] for rows in groups.values()]
     note = f"the last fifth of the text of each of the {len(groups):,} roles is the test set"
     dataset = _make_owned_dataset(x, y, train, test, characters.CLASSES, note)
-    if request.rules.sorts_owners_by_number:  # the ids of FEMNIST need no such step, because they have a fixed width
-        dataset = sort_owners(dataset)
+    dataset = sort_owners(dataset)  # the ids of FEMNIST need no such step, because they have a fixed width
     return dataset._replace(tokens=True, source={"vocabulary_size": characters.VOCABULARY_SIZE})
 
 

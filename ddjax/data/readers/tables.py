@@ -101,7 +101,7 @@ def open_tables(options: ReadOptions, path: Any) -> Splits:
     file_format = detected if (detected := detect_format(root)) in TYPED_TABLES else "csv"
     documents = options.task == NEXT_TOKEN and are_documents(path)
     read = partial(read_table_files, options, "documents" if documents else file_format)
-    splits = open_files(path, file_format, read, rules=options.rules)
+    splits = open_files(path, file_format, read)
     test = root.parent / root.name.replace("train", "test")
     if options.new or test == root or not (root.is_file() and test.is_file()):
         return splits
@@ -113,7 +113,7 @@ def open_label_tables(options: ReadOptions, path: str, tables: Sequence[Parts]) 
     """Return the splits of these tables in a folder, whose other files they name."""
     file_format = SUFFIXES[split_suffix(tables[0][-1])[1]]
     read = partial(read_table_files, options, file_format, index=FileIndex(Path(path).expanduser()))
-    return open_files(path, file_format, read, tables, rules=options.rules)
+    return open_files(path, file_format, read, tables)
 
 
 def read_table_files(
@@ -129,19 +129,12 @@ def read_table_files(
                 str(file.path), pa.table({"text": [read_text(str(file.path), ".txt", options.encoding)]})
             )
         elif file_format == "csv":
-            column = _name_stored_column(options, file) if options.rules.allows_missing_header else None
+            column = _name_stored_column(options, file)
             name = str(file.path) if file.name else path
-            table = read_table(
-                name,
-                options.encoding,
-                options.comment,
-                options.ignore_columns,
-                column,
-                options.rules.keeps_stray_quotes,
-            )
+            table = read_table(name, options.encoding, options.comment, options.ignore_columns, column)
         else:
             table = (read_json_file if "json" in file_format else read_arrow_file)(file.path, options)
-        if file_format != "documents" and options.opens_files and options.rules.opens_named_files:
+        if file_format != "documents" and options.opens_files:
             table = open_named_files(table, file.path, options, index)
         data, (part,) = table.data, table.parts
         constants = {name: value for name, value in file.constants.items() if name not in table.names}

@@ -50,7 +50,7 @@ def to_examples(table: Table, roles: Roles, options: ReadOptions) -> Examples:
         elif _are_images(table, name, x):
             kind = "image files"
         else:
-            x, stored_rate, notes = decode_audio(x, table.path, rate if options.rules.resamples_audio else 0)
+            x, stored_rate, notes = decode_audio(x, table.path, rate)
             rate = rate or stored_rate
     elif rate:
         _check_present(table, name, table.data[name], 0)

@@ -12,7 +12,6 @@ from ddjax.data.dataset import Column
 from ddjax.data.labels import differ_in_case
 from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.readers.formats import find_medium
-from ddjax.data.reading_rules import ReadingRules
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_string
@@ -120,8 +119,6 @@ def encode_columns(
     parsed: Mapping[str, ParsedColumn],
     columns: Sequence[Column],
     rows: str = "rows",
-    *,
-    rules: ReadingRules,
 ) -> tuple[np.ndarray, list[str]]:
     """Encode all rows of a table as inputs `[M, P]`, with NaN for missing numbers; also return notes for the user.
 
@@ -130,7 +127,6 @@ def encode_columns(
       parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
       rows: name for the rows, such as `test rows`, that is used in warnings about unknown categories.
-      rules: the rules of the readers.
 
     Raises:
       InputError: a numeric column holds a text that is not a number.
@@ -149,7 +145,7 @@ def encode_columns(
         elif column.kind == "category":
             texts = table.texts(column.name)
             missing = parsed[column.name].missing
-            codes = np.where(missing, -1, _match_categories(texts, column.categories, rules))
+            codes = np.where(missing, -1, _match_categories(texts, column.categories))
             if len(unknown := np.flatnonzero((codes < 0) & ~missing)):
                 notes.append(
                     f"column {column.name!r}: {len(unknown)} of the {rows} "
@@ -160,13 +156,11 @@ def encode_columns(
     return np.concatenate(inputs, dtype=float).T.copy(), notes
 
 
-def _match_categories(texts: Sequence[str], categories: Sequence[str], rules: ReadingRules) -> list[int]:
+def _match_categories(texts: Sequence[str], categories: Sequence[str]) -> list[int]:
     """Return the place of each text's category, or −1; letter case matters only where it tells categories apart."""
     places = {category: place for place, category in enumerate(categories)}
     spellings = collections.Counter(map(str.casefold, categories))
     folded = {text.casefold(): place for text, place in places.items() if spellings[text.casefold()] == 1}
-    if not rules.ignores_case_of_categories and sorted(spellings.elements()) != ["false", "true"]:
-        folded = {}
     return [places.get(text, folded.get(text.casefold(), -1)) for text in texts]
 
 

@@ -50,7 +50,7 @@ def divide_by_split(splits: Splits, options: ReadOptions) -> Splits:
     Raises:
       InputError: the split of a row is unclear.
     """
-    if len(splits.readers) > 1 or not options.rules.finds_further_splits:
+    if len(splits.readers) > 1:
         return splits
     ((only, read),) = splits.readers.items()
     table = read()

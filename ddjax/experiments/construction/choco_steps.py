@@ -14,13 +14,12 @@ import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.construction.factory import Hyperparameters, for_parameters
-from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import Settings, get_conventions
+from ddjax.experiments.options.resolution import ResolvedSettings, resolve_settings
+from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
 from ddjax.mixing.compression import read_declarations
-from ddjax.mixing.per_layer import sees_shapes
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
 from ddjax.types import Problem, PyTree, working_dtype
@@ -92,10 +91,20 @@ def estimate_slack(settings: Settings, exchanges: float) -> float:
     excite all the others, and that takes a number of exchanges in inverse proportion to the excess.
     """
     compressor = _build_compressor("parameters", settings.compressor)
-    is_declared = read_declarations(compressor).is_low_rank
-    if not (is_declared if get_conventions(settings).fits_matrices else sees_shapes(compressor)):
+    if not read_declarations(compressor).is_low_rank:
         return 0.0
     return _TOLERATED_EXCESS / max(exchanges, _FEWEST_EXCHANGES)
+
+
+def depends_on_rounds(settings: Settings, rounds: int) -> bool:
+    """Return whether a run would have another default step size with this number of rounds."""
+    entry, effective, used = resolve_settings(settings)
+    if settings.choco_step_size or "choco_step_size" not in used:
+        return False
+    periods = [(effective, 1)] if _lacks_step("parameters", effective) and entry.mixes == "parameters" else []
+    if effective.parameters_every and _lacks_step("parameters", second := for_parameters(effective)):
+        periods.append((second, effective.parameters_every))
+    return any(estimate_slack(x, rounds / period) != estimate_slack(x, x.rounds / period) for x, period in periods)
 
 
 def _lacks_step(quantity: str, settings: Settings) -> bool:

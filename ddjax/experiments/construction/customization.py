@@ -63,7 +63,6 @@ class Customization(NamedTuple):
         wherever this tree differs from ddjax's own.
       disagreement_sample: number of reference examples on which an evaluation measures the disagreement; 0 for all.
       uniform_start: as in `Population`.
-      keeps_earlier_shapes: as in `mixing.per_layer`.
       models: the constructors that the run has built so far.
       sequential: as in `Population`.
     """
@@ -84,7 +83,6 @@ class Customization(NamedTuple):
     trees: tuple[tuple[tuple[str, Architecture], ParameterTree], ...] = ()
     disagreement_sample: int = 0
     uniform_start: bool = False
-    keeps_earlier_shapes: bool = False
     models: ModelCache = ModelCache(None)
     sequential: bool = False
 

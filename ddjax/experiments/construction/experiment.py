@@ -55,7 +55,7 @@ from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, get_conventions, list_given_names
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings, list_given_names
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.views import choose_views
@@ -342,7 +342,7 @@ class _Assembler(NamedTuple):
         arguments = resolved, problem, self.facts["outputs"], groups, {**values}
         build_population = functools.partial(factory.build_population, *arguments)
         has_choco_step = self.requested.choco_step_size or "choco_step_size" in resolved.entry.fixed
-        if get_conventions(resolved.settings).adapts_choco_step and not has_choco_step:
+        if not has_choco_step:
             values |= choose_choco_steps(resolved, self.shapes, topology, values, build_population)
         if meshes.is_faster_in_sequence(self.mesh, resolved, problem, build_population):
             groups = _customize_groups(groups, sequential=True)
@@ -514,7 +514,7 @@ def _customize_groups(groups: list[DeviceGroup], **changes: Any) -> list[DeviceG
 def _attach_customization(
     settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
 ) -> tuple[Problem, list[DeviceGroup]]:
-    """Attach the user's loss and metrics (see `own_task.attach_own_task`) and the run's conventions to the groups."""
+    """Attach the user's loss and metrics (see `own_task.attach_own_task`) to the groups."""
     is_study = isinstance(settings, ObjectiveSettings)
     for name in ("loss_function", "frozen") if is_study else ():
         if getattr(settings, name):
@@ -529,11 +529,10 @@ def _attach_customization(
     if custom.loss:
         inputs.check_task(settings, problem, custom.has_logits)
     custom = assumptions.check_models(settings, problem, facts, custom, build_models(custom))
-    if get_conventions(settings).samples_disagreement and not is_study:
+    if not is_study:
         custom = custom._replace(disagreement_sample=_DISAGREEMENT_SAMPLE)
-    if get_conventions(settings).uniform_start or is_study:
+    if settings.uniform_start or is_study:
         custom = custom._replace(uniform_start=True)
-    custom = custom._replace(keeps_earlier_shapes=not get_conventions(settings).fits_matrices)
     return problem, _customize_groups(groups, **custom._replace(models=cache)._asdict())
 
 
@@ -601,11 +600,10 @@ def current_input_digest(settings: Settings) -> str:
 def load_reference_labels(experiment: Experiment) -> np.ndarray:
     """Divide the data again to get the labels of the reference set, which the problem hides from algorithms."""
     settings = experiment.resolved.settings
-    labelled = dataclasses.replace(settings, split_options=(*settings.split_options, ("reference_labels", True)))
     if settings.reference_dataset and "reference_dataset" in experiment.resolved.used:
         raise InputError("the reference set has labels only if it is split from the training data")
     with execution.precision_scope(settings):
-        problem, facts = inputs.prepare_inputs(labelled, experiment.topology, 1, experiment.resolved)
+        problem, facts = inputs.prepare_inputs(settings, experiment.topology, 1, experiment.resolved, keeps_labels=True)
     if facts["digest"] != experiment.facts["digest"]:
         raise InputError("the labels of the reference set are unknown, because the data changed when read again")
     return np.asarray(problem.y[:0] if problem.reference_labels is None else problem.reference_labels)

@@ -15,7 +15,6 @@ from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.backend.mistakes import locate_function
@@ -66,13 +65,12 @@ from ddjax.mixing.checks import largest_step_size
 from ddjax.mixing.compression import apply_per_position, require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
-from ddjax.mixing.per_layer import KEEPS_EARLIER_SHAPES, unwrap_layers
+from ddjax.mixing.per_layer import unwrap_layers
 from ddjax.mixing.registry import FAULTS
 from ddjax.models import by_name, micro_batch_for
 from ddjax.models.build import Constructor
 from ddjax.networks import TOPOLOGIES, Faulty, Request, Topology
 from ddjax.networks.faults import draw_rates
-from ddjax.networks.registry import EarlierRequest, UndeclaredRequest
 from ddjax.networks.topology import build_idle_ring, build_requested_topology
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
@@ -182,15 +180,12 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     product = settings.mixing_product
     if mixer and "by_link" in mixer.traits and not TOPOLOGIES.parse(spec).entry.whole:
         product = product or "gather"
-    request_type = Request if settings._conventions.reads_graph_declarations else UndeclaredRequest
-    if not settings._conventions.sorts_nodes_by_number:
-        request_type = EarlierRequest
     if "topology" in used or weights:
-        request = request_type(settings.devices, weights, settings.seed, stochastic, product)
+        request = Request(settings.devices, weights, settings.seed, stochastic, product)
         build = functools.partial(build_requested_topology, spec, request)
     else:
         build = functools.partial(build_idle_ring, settings.devices, stochastic, product)
-    built = compute_once((build.func, build.args, request_type), build)
+    built = compute_once((build.func, build.args), build)
     if not any(getattr(settings, name) != getattr(Settings, name) for name in (*FAULTS, "link_rates")):
         return built
 
@@ -231,7 +226,7 @@ def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topolog
     if resolved.settings.consensus_step_size:
         return resolved.settings.consensus_step_size
     limit = largest_step_size(mixer, topology.network, topology.matrices) if mixer else 1.0
-    if mixer and "copies" in mixer.traits and resolved.settings._conventions.adapts_choco_step:
+    if mixer and "copies" in mixer.traits:
         # CHOCO-Gossip moves the eigenvalues of `W` toward 1, but not at all if its step size is 1.
         gamma = resolved.settings.choco_step_size or 1.0
         limit = 2 * (1 - gamma) + gamma * topology.largest_consensus_step_size()
@@ -479,10 +474,6 @@ def build_algorithm(
         built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
-    if groups[0].customization.keeps_earlier_shapes:
-        keep = set_temporarily(KEEPS_EARLIER_SHAPES, True)
-        init, round, _, message_bytes, check, _ = built
-        built = built._replace(init=keep(init), round=keep(round), message_bytes=keep(message_bytes), check=keep(check))
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest, "_mixers": mixers}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
     if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):

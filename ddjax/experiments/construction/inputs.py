@@ -40,7 +40,7 @@ from ddjax.experiments.options.resolution import (
     required_datasets,
     resolve_settings,
 )
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, get_conventions, select_fields
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings, select_fields
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
@@ -259,10 +259,10 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     for name in list_further_data_settings(settings).difference(data.find_dataset(settings.dataset).names, ["task"]):
         attributes.pop(name, None)
     attributes["needs_test_set"] = settings.evaluate_on != "training"
-    attributes |= {"whole_texts": _reads_whole_texts(settings), "rules": get_conventions(settings).reading}
+    attributes |= {"whole_texts": _reads_whole_texts(settings)}
     if sizes := _list_trained_image_sizes(settings):
         attributes["default_image_size"] = max(sizes)
-    if not (settings.partition and dict(settings.split_options).get("keep_clients", True)):
+    if not settings.partition:
         attributes["partition"] = "iid"  # which asks nothing of a drawn test set
     if isinstance(settings, ObjectiveSettings) and "task" in data.find_dataset(settings.dataset).names:
         attributes["task"] = settings.task or _find_named_task(settings)
@@ -288,7 +288,7 @@ def _list_trained_image_sizes(settings: Settings) -> list[int]:
 
 def _reads_whole_texts(settings: Settings) -> bool:
     names = _model_names(settings)
-    if not get_conventions(settings).marks_words or any(map(is_pretrained, names)):
+    if any(map(is_pretrained, names)):
         return False
     return all(MODELS[name].bag_of_words for name in names)
 
@@ -365,7 +365,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     names = data.find_dataset(settings.reference_dataset).names
     attributes = {name: getattr(settings, name) for name in names if name in builtin_fields(Settings)}
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
-    attributes |= {"owner_key": data.owner_key(settings.partition), "rules": get_conventions(settings).reading}
+    attributes |= {"owner_key": data.owner_key(settings.partition)}
     dataset = dataset or load_device_dataset(settings)
     if dataset.tokens:
         width = dataset.x_train.shape[1] if _reads_whole_texts(settings) else 0
@@ -385,9 +385,15 @@ def _read_reference(settings: Settings, dataset: data.Dataset, attributes: dict[
 
 
 def prepare_inputs(
-    settings: Settings, topology: Topology, shards: int, resolved: ResolvedSettings | None = None
+    settings: Settings,
+    topology: Topology,
+    shards: int,
+    resolved: ResolvedSettings | None = None,
+    keeps_labels: bool = False,
 ) -> data.Prepared:
     """Load the data of an experiment, and divide them among its devices; add the digests of the data to the metadata.
+
+    With `keeps_labels`, the problem has the labels of the reference set even if the algorithm does not read them.
 
     Raises:
       InputError: the data cannot be read or divided, or a setting does not suit the task.
@@ -424,11 +430,10 @@ def prepare_inputs(
         "reference_source": settings.reference_dataset if "reference_dataset" in resolved.used else "",
         "reference_dataset": reference,
         "reference_classes": tuple(filter(None, settings.reference_classes.split("+"))),
-        "reference_labels": settings.pretraining_steps > 0 or needs_labels,
+        "reference_labels": settings.pretraining_steps > 0 or needs_labels or keeps_labels,
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
-        **{name: value for name, value in settings.split_options if name in data.SplitOptions._fields},
         "extra_test": settings.extra_test or None,
-        "reading": read_options(settings.values())._replace(rules=get_conventions(settings).reading),
+        "reading": read_options(settings.values()),
     }
     try:
         problem, metadata = _divide_dataset(dataset, topology, choices)
@@ -436,23 +441,19 @@ def prepare_inputs(
         if needs_reference(resolved.entry, settings):
             raise
         problem, metadata = _divide_dataset(dataset, topology, choices | {"reference_source": "none"})
-    if dataset.next_token and get_conventions(settings).outputs_by_id:
+    if dataset.next_token:
         metadata["inputs"] = metadata["inputs"].copy()
         metadata["inputs"]["outputs_by_id"] = True
-    if dataset.tokens and not dataset.next_token and get_conventions(settings).marks_words:
+    if dataset.tokens and not dataset.next_token:
         metadata["inputs"] = metadata["inputs"].copy()
         metadata["inputs"]["marks_words"] = True
     notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"] = metadata["notes"] + notes
     if settings.reference_bits and "reference_bits" in resolved.used:
         problem, metadata["reference"] = round_reference(
-            dataset,
-            problem,
-            metadata["reference"],
-            settings.reference_bits,
-            get_conventions(settings).rounds_to_quantiles,
+            dataset, problem, metadata["reference"], settings.reference_bits
         )
-    if metadata["reference"]["bytes_to_distribute"] and not dataset.tokens and get_conventions(settings).charges_views:
+    if metadata["reference"]["bytes_to_distribute"] and not dataset.tokens:
         groups = device_groups(settings, metadata)
         shares = [measure_view_share(problem.x.shape[1:], group.view) for group in groups for _ in range(group.size)]
         raw_bytes = (reference or dataset).source.get("feature_extractor", {}).get("raw_bytes", 0)
@@ -503,8 +504,7 @@ def file_digests(settings: Settings) -> dict[str, str]:
         if (entry := data.find_dataset(spec)).form:
             paths += [spec, *filter(None, [entry.beside(Path(spec).expanduser())])]
     arrays = {named.entry.name for named in bound_objects(settings.weights)}  # which are compared as objects
-    skip_hidden = get_conventions(settings).skips_hidden_files
-    return {str(path): digest_shared_path(path, skip_hidden) for path in paths if str(path) not in arrays}
+    return {str(path): digest_shared_path(path) for path in paths if str(path) not in arrays}
 
 
 def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:

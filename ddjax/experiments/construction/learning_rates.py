@@ -14,7 +14,7 @@ from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import Settings, get_conventions
+from ddjax.experiments.options.settings import Settings
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.learning.optimizer_kinds import find_customary_rate, measure_momentum
 from ddjax.learning.step_size import estimate_curvatures, is_estimable
@@ -24,7 +24,6 @@ from ddjax.types import Problem
 SGD_RATE = 0.05
 _CIFAR_SIZE = 32 * 32 * 3
 _REGRESSION_SHARE = 0.15  # of the largest stable rate at initialization, because the curvature grows during training
-_RECOVERY_STEPS = 20  # in which ordinary examples undo the overshoot on an outlier
 _NOMINAL_FULL_BATCH = 16  # stands in for the examples of a device, on which the rate must not depend
 _SAMPLE = 256  # inputs whose norms are measured
 _REGRESSION_LIMIT = 0.5  # unlike probabilities, targets are unbounded, and can oscillate under the full limit
@@ -76,7 +75,7 @@ def choose_learning_rate(
       InputError: the rate would depend on private inputs in a run with differential privacy.
     """
     default = _derive_rate(resolved, problem, inputs, facts, custom, build_population)
-    recorded = get_conventions(resolved.settings).recorded_rate  # another processor may round the estimates differently
+    recorded = resolved.settings.resumed_rate  # another processor may round the estimates differently
     return default._replace(rate=recorded, note="") if recorded and recorded != default.rate else default
 
 
@@ -89,9 +88,8 @@ def _derive_rate(
     build_population: Callable[[], Population],
 ) -> DefaultRate:
     _, settings, used = resolved
-    basis = get_conventions(settings).rate_basis
     is_private = settings.epsilon or settings.client_epsilon
-    if basis != "task" and "optimizer" in used:
+    if "optimizer" in used:
         if "learning_rate" not in used:
             return DefaultRate(SGD_RATE)
         if rate := find_customary_rate(settings.optimizer, lambda: build_population().shapes[0].optimizer):
@@ -108,11 +106,11 @@ def _derive_rate(
         if not custom.loss or is_estimable(population, problem):
             return _choose_for_regression(resolved, problem, inputs, population)
     shape = facts["inputs"]["shape"]
-    if basis == "task" or math.prod(shape) <= _CIFAR_SIZE:
+    if math.prod(shape) <= _CIFAR_SIZE:
         return DefaultRate(SGD_RATE)
     sample = problem.reference if is_private else inputs
     are_numbers = not facts["inputs"]["tokens"] and INPUT_FIELDS not in facts["inputs"]
-    if basis == "dataset" and are_numbers and len(sample):
+    if are_numbers and len(sample):
         return _choose_by_norm(shape, _measure_power(sample), build_population)
     # Token ids, sparse rows and normalized features do not grow in norm with their number.
     has_unknown_norm = len(shape) < 2 and facts["standardized"]["inputs"]["how"] == "none"
@@ -150,24 +148,17 @@ def _choose_for_regression(
     resolved: ResolvedSettings, problem: Problem, inputs: Any, population: Population
 ) -> DefaultRate:
     _, settings, used = resolved
-    basis = get_conventions(settings).rate_basis
-    examples = float(np.median(problem.private_counts))
-    if basis == "dataset":
-        examples = _NOMINAL_FULL_BATCH
-        # Only a constant weight makes a reference set from another source matter.
-        is_foreign = settings.reference_dataset and "distillation_weight" in used and not settings.polyak_limit
-        problem = problem._replace(
-            x=inputs, reference=problem.reference if is_foreign else inputs[1 :: len(inputs) // _SAMPLE + 1]
-        )
+    # Only a constant weight makes a reference set from another source matter.
+    is_foreign = settings.reference_dataset and "distillation_weight" in used and not settings.polyak_limit
+    reference = problem.reference if is_foreign else inputs[1 :: len(inputs) // _SAMPLE + 1]
+    problem = problem._replace(x=inputs, reference=reference)
     sizes = settings.batch_size, settings.reference_batch_size
     curvatures = [estimate_curvatures(group.learner, problem, *sizes) for group in population.groups]
     cautious = _round_rate(min(curvature.find_step_size(settings.distillation_weight) for curvature in curvatures))
-    if basis == "task":
-        return DefaultRate(cautious)
     damping = 1 - measure_momentum(settings.optimizer) if "optimizer" in used else 1.0
     usual = _round_rate(damping * _REGRESSION_SHARE / max(curvature.typical for curvature in curvatures))
-    # A step overshoots on an example if η ‖J‖² > B. A device with many examples draws it seldom, and recovers.
-    tolerated = max(settings.batch_size or examples, examples / _RECOVERY_STEPS)
+    # A step overshoots on an example if η ‖J‖² > B.
+    tolerated = settings.batch_size or _NOMINAL_FULL_BATCH
     safe = _round_rate(damping * tolerated / max(curvature.outlier for curvature in curvatures))
     common = _lower_rate(DefaultRate(usual), safe, "outliers among the inputs")
     constant = _lower_rate(common, cautious, f"the constant distillation weight {settings.distillation_weight:g}")

@@ -6,11 +6,9 @@ from collections.abc import Iterator
 import numpy as np
 
 from ddjax.backend.sharding import to_host
-from ddjax.experiments.construction.choco_steps import estimate_slack, find_largest_model, probe_compressor
+from ddjax.experiments.construction.choco_steps import find_largest_model, probe_compressor
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.construction.factory import for_parameters
 from ddjax.experiments.options.resolution import learns_from_reference
-from ddjax.experiments.options.settings import get_conventions
 from ddjax.mixing import MIXERS
 from ddjax.mixing.compression import shrinks_messages
 from ddjax.mixing.encoded import encoded
@@ -24,7 +22,7 @@ _PROBED_NUMBERS = 2**22
 
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
     """Yield each warning about the algorithm that applies to the run."""
-    general = _warn_of_missing_error_feedback, _warn_of_extended_choco
+    general = (_warn_of_missing_error_feedback,)
     texts = (warn(experiment) for warn in (*experiment.resolved.entry.warnings, *general))
     yield from (f"weak setting: {text}" for text in texts if text)
     if learns_from_reference(experiment.resolved.entry):
@@ -45,21 +43,6 @@ def _warn_of_missing_error_feedback(experiment: Experiment) -> str:
     return (
         f"{layer.inner.name} has no error feedback, so the compression of the parameters costs accuracy; these mixers "
         f"compensate for it{condition}: {mixers}"
-    )
-
-
-def _warn_of_extended_choco(experiment: Experiment) -> str:
-    """Warn if more rounds change the default step size of a resumed run; with the earlier one, it could diverge."""
-    _, settings, used = experiment.resolved
-    earlier = get_conventions(settings).earlier_rounds
-    if not earlier or "choco_step_size" not in used or experiment.settings.choco_step_size:
-        return ""
-    mixers = [settings, for_parameters(settings)]
-    if all(estimate_slack(mixer, earlier) == estimate_slack(mixer, settings.rounds) for mixer in mixers):
-        return ""
-    return (
-        f"the default step size of CHOCO for low rank depends on --rounds, so it changes with the extension from "
-        f"{earlier:,} to {settings.rounds:,} rounds; config.json keeps the earlier value"
     )
 
 

@@ -29,7 +29,7 @@ from ddjax.experiments.figures.panels import TRAFFIC, Line, Panel
 from ddjax.experiments.figures.partition_figure import render_partition
 from ddjax.experiments.figures.timeline_figure import render_timeline
 from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores, is_percentage
-from ddjax.experiments.migration.corrections import describe_corrections
+from ddjax.experiments.migration.corrections import describe_errors, examine_runs
 from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
@@ -187,7 +187,7 @@ def plot(
         curves.append((config["flags"], columns))
         if not say:
             continue
-        for warning in describe_corrections(str(folder), [config]):
+        for warning in describe_errors(str(folder), examine_runs({"": config}, "run").values()):
             say(f"note: {warning}")
         if clock:
             say(f"{folder}: {describe_simulated_costs({name: values[-1] for name, values in columns.items()})}")

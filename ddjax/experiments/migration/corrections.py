@@ -1,35 +1,38 @@
-"""Faults of earlier releases that make stored results wrong, with the warnings for resumed runs and reports."""
+"""Corrections that have changed results, and the stored runs that each of them concerns.
 
-import contextlib
+Such a run stays readable, and reports mark it. It does not continue, and its sweep does not grow, because wrong and
+right results would be mixed. A text that begins with "if" depends on the user's code, which no record describes.
+"""
+
+import dataclasses
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.data import DATASETS, PARTITIONS
-from ddjax.data.labels import join_names
 from ddjax.data.readers.folder_levels import are_owner_names
-from ddjax.data.readers.folders import find_misread_classes
-from ddjax.data.readers.tfds.earlier import list_earlier_faults
-from ddjax.data.reading_rules import OLDEST_RULES
-from ddjax.errors import InputError
-from ddjax.experiments.migration.defaults import read_conventions
-from ddjax.experiments.migration.layouts import are_signals_misread, is_layout_misread
-from ddjax.experiments.migration.placement import describe_misplacements
-from ddjax.experiments.migration.runs import may_lack_messages, upgrade_flags
-from ddjax.experiments.options.fields import Role, builtin_fields
-from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.migration.defaults import list_choco_steps
+from ddjax.experiments.migration.inputs import identify_sources, is_misread
+from ddjax.experiments.migration.origins import Origin, read_origin
+from ddjax.experiments.migration.runs import OLD_INPUTS, OLD_MODELS
 from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.models import MODELS
+from ddjax.models.hub import is_pretrained
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.networks import TOPOLOGIES
 from ddjax.registry import Registry
+from ddjax.version import REVISION
 
-Runs = Sequence[Mapping[str, Any]]  # for each run, setting → value, with every built-in setting
-_WRONG_NOISE = (
+Job = Literal["run", "sweep", "study"]
+_LAST_WITH_EARLIER_FORMATS = "0.12.0"  # which continues all work of the first two formats
+_DISTILLS_IN_STEPS = "distillation", "server_distillation", "async_distillation"
+_AUGMENTS_REFERENCE = *_DISTILLS_IN_STEPS, "dual_distillation", "feddf", "compressed_feddf"
+_READS_RATE = "qffl", "apfl", "augmented_distillation", "dual_distillation"
+_HAS_WRONG_NOISE = (
     "centralized",
     "dual_distillation",
     "augmented_distillation",
@@ -41,444 +44,512 @@ _WRONG_NOISE = (
 )
 
 
-_READ_RATE = ("qffl", "apfl", "augmented_distillation", "dual_distillation")
+@dataclasses.dataclass(frozen=True)
+class _Run:
+    """A stored run; `run[name]` is the value of a setting."""
+
+    config: Mapping[str, Any]
+    origin: Origin
+    job: Job
+
+    def __getitem__(self, name: str) -> Any:
+        return self.config["flags"][name]
+
+    @property
+    def algorithm(self) -> str:
+        return self["algorithm"].partition(":")[0]
+
+    @property
+    def revision(self) -> int:
+        return self.config["revision"]
+
+    @property
+    def data(self) -> Mapping[str, Any]:
+        return self.config["data"]
+
+    @property
+    def inputs(self) -> Mapping[str, Any]:
+        return self.data.get("inputs", {})
+
+    @property
+    def has_code(self) -> bool:
+        return bool(self.config["include"] or self.config.get("objects"))
+
+    def has_own(self, setting: str, registry: Registry) -> bool:
+        """Return whether a setting names a component from the user's code."""
+        names = re.findall(r"(?:^|[+,])(\w+)", self[setting]) if self.has_code else []
+        stems = (re.sub(r"(_\d+)+$", "", name) for name in names)  # mlp_64_32 is built in
+        return any(stem not in registry.own for stem in stems)
 
 
-def _shared_noise(runs: Runs) -> bool:
-    """Return whether runs with `client_epsilon` and different `delta` shared a compiled program, and thus its noise."""
-    fields = builtin_fields(Settings)
-    names = [name for name in fields if fields[name].role in (Role.PROGRAM, Role.EXECUTION) and name != "delta"]
-    deltas: dict[str, set[float]] = {}
-    for run in runs:
-        if run["client_epsilon"] and not run["augment"]:  # runs that augment images share no program
-            deltas.setdefault(repr([run[name] for name in names]), set()).add(run["delta"])
-    return any(len(values) > 1 for values in deltas.values())
+class Correction(NamedTuple):
+    """A correction of results.
+
+    Attributes:
+      revision: the first `REVISION` that has the correction.
+      text: what was wrong.
+      concerns: function that says whether an earlier run used what was corrected.
+      was_kept: whether work that had begun kept the error until 0.12, even in runs that were added to its sweep.
+    """
+
+    revision: int
+    text: str
+    concerns: Callable[[_Run], Any] = bool
+    was_kept: bool = False
+
+    def describe(self) -> str:
+        """Name the release with the correction, and what was wrong."""
+        release = "ddjax has since" if self.revision == REVISION else f"ddjax 0.{max(self.revision, 4)} has"
+        return f"an error that {release} corrected ({self.text})"
 
 
-def _uses_own_code(runs: Runs, setting: str, registry: Registry) -> bool:
-    """Return whether a run's `setting` names a component from the user's code."""
-    names = (name for run in runs if run["has_code"] for name in re.findall(r"(?:^|[+,])(\w+)", run[setting] or ""))
-    return any(re.sub(r"(_\d+)+$", "", name) not in registry.own for name in names)  # mlp_64_32 is built in
+def describe_misreading(config: Mapping[str, Any], change: str = "") -> Correction:
+    """Return the correction for a run whose data or graph this version reads differently; `change` may say how."""
+    flags = config["flags"]
+    sources = f"--dataset={flags['dataset']} or --topology={flags['topology']}"
+    return Correction(REVISION, change or f"{sources} gave other examples, classes, owners or links; see CHANGELOG.md")
 
 
-def _takes_one_pass(run: Mapping[str, Any]) -> bool:
-    return run["algorithm"] in ("distillation", "async_distillation") and run["consensus"] != "neighbors"
+def find_corrections(config: Mapping[str, Any], job: Job = "run") -> list[Correction]:
+    """Return the corrections that concern a run, by the result of `upgrade_config` alone."""
+    run = _Run(config, read_origin(config, config["flags"]), job)
+    later = (item for item in _CORRECTIONS if item.revision > (run.origin.defaults if item.was_kept else run.revision))
+    return [correction for correction in later if correction.concerns(run)]
 
 
-def _may_have_batch_norm(run: Mapping[str, Any]) -> bool:
-    return "batch_norm" in run["models"] or _uses_own_code([run], "models", MODELS)
+def examine_runs(configs: Mapping[str, Mapping[str, Any]], job: Job) -> dict[str, list[str]]:
+    """Return run name → the errors in its results, for the runs that have some; doubtful sources are read again."""
+    misread: dict[tuple, bool] = {}
+    errors = {}
+    for name, config in configs.items():
+        corrections = find_corrections(config, job)
+        sources = identify_sources(config)
+        if not corrections and sources not in misread:
+            misread[sources] = is_misread(config)
+        if not corrections and misread[sources]:
+            corrections = [describe_misreading(config)]
+        if corrections:
+            errors[name] = [correction.describe() for correction in corrections]
+    return errors
 
 
-def _may_collapse(run: Mapping[str, Any]) -> bool:
-    distills = run["algorithm"] in _DISTILLS_IN_STEPS and run["distillation_weight"]
-    return bool(distills and run["prior_adjustment"] and run["divergence"] not in ("kl", "cross_entropy"))
+def describe_errors(folder: str, errors: Iterable[Iterable[str]]) -> list[str]:
+    """Return a warning for each of the errors that the runs in a folder have."""
+    texts = dict.fromkeys(text for of_run in errors for text in of_run)
+    return [f"{folder!r} has results with {text}; repeat these runs in a new folder" for text in texts]
 
 
-def _has_unscaled_builtin_models(run: Mapping[str, Any]) -> bool:
-    return bool(run["loss_function"] and not run["standardize"] and not _uses_own_code([run], "models", MODELS))
+def explain_refusal(config: Mapping[str, Any], correction: Correction) -> str:
+    """Say why the work with this record cannot continue, and which version can finish it."""
+    version = config["versions"]["ddjax"]
+    origin = read_origin(config, config["flags"])
+    if origin.format == 1 or (origin.format == 2 and ".dev" in version):  # several commits share such a version
+        version = _LAST_WITH_EARLIER_FORMATS
+    return f"it has results with {correction.describe()}; finish it with ddjax {version}, or repeat it in a new folder"
 
 
-def _casts_messages_on_gpu(run: Mapping[str, Any]) -> bool:
-    return run["backend"] == "gpu" and "float16" in (run["compressor"], run["parameter_compressor"])
+def _may_have_batch_norm(run: _Run) -> bool:
+    return "batch_norm" in run["models"] or run.has_own("models", MODELS)
 
 
-def _has_sharded_server_model(run: Mapping[str, Any]) -> bool:
+def _may_have_flax_models(run: _Run) -> bool:
+    return run.has_own("models", MODELS) and not run["adapters"]  # only PyTorch models have adapters
+
+
+def _normalizes_in_one_pass(run: _Run) -> bool:
+    takes_one_pass = run.algorithm in ("distillation", "async_distillation") and run["consensus"] != "neighbors"
+    return takes_one_pass and _may_have_batch_norm(run)
+
+
+def _may_collapse(run: _Run) -> bool:
+    distills = run.algorithm in _DISTILLS_IN_STEPS and run["distillation_weight"]
+    return bool(distills and run["logit_adjustment"] and run["divergence"] not in ("kl", "cross_entropy"))
+
+
+def _lacks_messages(run: _Run) -> bool:
+    if not (run.data.get(OLD_INPUTS) and run["mixing"].partition(":")[0] in MIXERS.own):
+        return False
+    choice = MIXERS.parse(run["mixing"])
+    return choice.entry.fewest(*choice.arguments) > 1
+
+
+def _has_wrong_objective(run: _Run) -> bool:
+    has_other_task = LINEAR_MODELS.get(run["models"], "") not in ("", run.data.get("task"))
+    return run.job == "study" and bool(has_other_task or run["weight_decay"] or run.algorithm == "centralized")
+
+
+def _counts_ngrams(run: _Run) -> bool:
+    is_hashed_text = run.inputs.get("tokens") and not run.inputs.keys() & {"next_token", "marks_words"}
+    names = re.findall(r"(?:^|\+)([a-z_]+?)(?:_\d+)*(?=[:+]|$)", run["models"])
+    return bool(is_hashed_text) and any(name in MODELS.own and MODELS.own[name].bag_of_words for name in names)
+
+
+def _has_owners_as_classes(run: _Run) -> bool:
+    is_folder = run["dataset"] in run.data.get("files", ()) and not Path(run["dataset"]).suffix
+    return bool(is_folder and run.data.get("classes") and are_owner_names(run.data["classes"]))
+
+
+def _has_rate_of_devices(run: _Run) -> bool:
+    """Return whether a regression needs a default rate that this version can neither look up nor compute."""
+    if run.data.get("task") != "regression" or run.job == "study":
+        return False
+    if "learning_rate" in run.config["picked"]:
+        return run.job == "sweep"  # whose further seeds would get other rates
+    return not run["learning_rate"] and run["optimizer"] in OPTIMIZERS.own
+
+
+def _has_sharded_server_model(run: _Run) -> bool:
     """Return whether several accelerators may have evaluated a server's model; a user's algorithm may have one."""
-    entry = ALGORITHMS.own.get(run["algorithm"].partition(":")[0])
+    entry = ALGORITHMS.own.get(run.algorithm)
     if entry and (entry.offers != "parameters" or entry.mixes or "topology" in entry.names or "pooled" in entry.traits):
         return False
-    return run["accelerators"] > 1
+    return len(run.config.get("accelerators", ())) > 1
 
 
-def _steps_after_robust_mixing(run: Mapping[str, Any]) -> bool:
+def _steps_after_robust_mixing(run: _Run) -> bool:
     entry = MIXERS.own.get(run["mixing"].partition(":")[0])
     is_affected = entry is None or entry.rule or entry.name in ("adaptive", "clipped_gossip")
-    return bool(run["algorithm"] == "distillation" and run["consensus"] == "gradient" and is_affected)
+    return bool(run.algorithm == "distillation" and run["consensus"] == "gradient" and is_affected)
 
 
-def _rounds_predictions_coarsely(run: Mapping[str, Any]) -> bool:
+def _has_registered_inputs(run: _Run) -> bool:
+    """Return whether a user's function made the data, the partition or the graph, and not a file or an object."""
+    sources = [*run.data.get("files", ()), *re.findall(r"\w+", run.config.get("objects", ""))]
+    registries: dict[str, Registry] = {"dataset": DATASETS, "partition": PARTITIONS, "topology": TOPOLOGIES}
+    for setting, registry in registries.items():
+        name = run[setting].partition(":")[0]
+        if name.isidentifier() and name not in registry.own and name not in sources:
+            return True
+    return False
+
+
+def _rounds_predictions_coarsely(run: _Run) -> bool:
     names = "distillation", "server_distillation", "augmented_distillation", "dual_distillation"
-    is_coarse = re.fullmatch(r"bits:[1-4]|unbiased_\w+:.*", run["compressor"] or "")
-    return bool(run["algorithm"] in names and is_coarse and run["mixing"] != "choco")
+    is_coarse = re.fullmatch(r"bits:[1-4]|unbiased_\w+:.*", run["compressor"])
+    return bool(run.algorithm in names and is_coarse and run["mixing"] != "choco")
 
 
-def _corrects_answers_twice(run: Mapping[str, Any]) -> bool:
+def _corrects_answers_twice(run: _Run) -> bool:
     """Return whether the mixer `server` compressed parameters for devices that had received different means."""
-    entry = ALGORITHMS.own.get(run["algorithm"].partition(":")[0])
+    entry = ALGORITHMS.own.get(run.algorithm)
     if run["mixing"] != "server" or not run["compressor"] or (entry and entry.mixes != "parameters"):
         return False
     is_random = re.match("random_k|qsgd", run["compressor"])
     return bool(is_random or run["message_loss"] or run["churn"] or run["participation"] < 1)
 
 
-def _attacks_own_rule(run: Mapping[str, Any]) -> bool:
-    return bool(run["liars"] and run["consensus"] and run["consensus"] not in CONSENSUS.own)
+def _is_scaled_by_other_source(run: _Run) -> bool:
+    scaling = run.data.get("standardized", {}).get("inputs", {}).get("how", "none")
+    return run["reference_dataset"] not in ("", "none", "noise") and scaling not in ("none", "columns")
 
 
-def _has_registered_inputs(run: Mapping[str, Any]) -> bool:
-    """Return whether a user's function made the data, the partition or the graph, and not a file or an object."""
-    registries: dict[str, Registry] = {"dataset": DATASETS, "partition": PARTITIONS, "topology": TOPOLOGIES}
-    for setting, registry in registries.items():
-        name = run[setting].partition(":")[0]
-        if name.isidentifier() and name not in registry.own and name not in run["sources"]:
-            return True
-    return False
+def _may_factor_attention(run: _Run) -> bool:
+    is_factored = "low_rank" in run["compressor"] + run["parameter_compressor"] or run.has_own("algorithm", ALGORITHMS)
+    sees_layers = is_factored and (run["compressor"] or run["parameter_compressor"])
+    return bool(sees_layers) and _may_have_flax_models(run) and not is_pretrained(run["models"])
 
 
-def _with_revisions(runs: Runs, *revisions: int) -> Runs:
-    return [run for run in runs if run["revision"] in revisions]
-
-
-# For each revision, the faults that it corrected: whether one affects the earlier runs of a sweep, and the warning.
-_CORRECTIONS: dict[int, list[tuple[Callable[[Runs], bool], str]]] = {}
-_CORRECTIONS[1] = [
-    (
-        _shared_noise,
-        "runs with --client_epsilon shared their noise across values of --delta, so some do not have the guarantee "
-        "that they state",
+_CORRECTIONS = (
+    Correction(
+        1,
+        "runs with --client_epsilon shared their noise across values of --delta, so some lack the guarantee that they "
+        "state",
+        lambda run: run["client_epsilon"] and run.job == "sweep",
     ),
-    (
-        lambda runs: any(run["server_optimizer"] in ("adagrad", "rmsprop") for run in runs),
+    Correction(
+        1,
         "--server_optimizer=adagrad and rmsprop added --server_epsilon under the square root",
+        lambda run: run["server_optimizer"] in ("adagrad", "rmsprop"),
     ),
-    (
-        lambda runs: any(run["update_clipping_norm"] and run["mixing"] != "average" for run in runs),
+    Correction(
+        1,
         "updates were clipped after the robust aggregation rule instead of before it",
+        lambda run: run["update_clipping_norm"] and run["mixing"] != "average",
     ),
-    (
-        lambda runs: any(run["algorithm"] == "ffa_lora" and (run["epsilon"] or run["sam_radius"]) for run in runs),
+    Correction(
+        1,
         "ffa_lora counted the frozen matrices in the norm of its gradients",
+        lambda run: run.algorithm == "ffa_lora" and (run["epsilon"] or run["sam_radius"]),
     ),
-    (
-        lambda runs: any(
-            run["algorithm"] in ("ditto", "fedrep") and (run["deadline"] or run["over_selection"]) for run in runs
-        ),
+    Correction(
+        1,
         "a deadline or over-selection counted only part of the local steps of ditto and fedrep",
+        lambda run: run.algorithm in ("ditto", "fedrep") and (run["deadline"] or run["over_selection"]),
     ),
-    (
-        lambda runs: any(
-            run["algorithm"].startswith("apfl") and run["learning_rate_schedule"] != "constant" for run in runs
-        ),
+    Correction(
+        1,
         "the local models of apfl began the learning rate schedule anew in each round",
+        lambda run: run.algorithm == "apfl" and run["learning_rate_schedule"] != "constant",
     ),
-    (
-        lambda runs: any(run["algorithm"].startswith("qffl") and run["mixing"] != "average" for run in runs),
+    Correction(
+        1,
         "qffl applied the robust aggregation rule before its weights",
+        lambda run: run.algorithm == "qffl" and run["mixing"] != "average",
     ),
-    (
-        lambda runs: _uses_own_code(
-            [run for run in runs if run["algorithm"].startswith(_READ_RATE)], "optimizer", OPTIMIZERS
-        ),
+    Correction(
+        1,
         "if its optimizer has its own learning rate, the formulas of the algorithm used the default instead",
+        lambda run: run.algorithm in _READS_RATE and run.has_own("optimizer", OPTIMIZERS),
     ),
-    (
-        lambda runs: any(
-            run["algorithm"] == "ad_psgd" and (run["has_code"] or "resnet" in run["models"]) for run in runs
-        ),
+    Correction(
+        1,
         "if its models have running statistics, ad_psgd added stale changes to them",
+        lambda run: run.algorithm == "ad_psgd" and (run.has_code or "resnet" in run["models"]),
     ),
-    (
-        lambda runs: _uses_own_code(
-            [run for run in runs if run["algorithm"] == "augmented_distillation"], "models", MODELS
-        ),
+    Correction(
+        1,
         "if its models convolve signals, augmented_distillation flipped and shifted them as if they were images",
+        lambda run: run.algorithm == "augmented_distillation" and run.has_own("models", MODELS),
     ),
-    (
-        lambda runs: _uses_own_code([run for run in runs if run["participation"] < 1], "algorithm", ALGORITHMS),
+    Correction(
+        1,
         "if its algorithm is a variant of FedAvg, the server did not draw the clients, nor time them correctly",
+        lambda run: run["participation"] < 1 and run.has_own("algorithm", ALGORITHMS),
     ),
-]
-_CORRECTIONS[2] = [
-    (
-        lambda runs: any(
-            run["algorithm"] in ("augmented_distillation", "dual_distillation") and run["mixing"] == "adaptive"
-            for run in runs
+    Correction(
+        1,
+        "the ages of the models in gossip learning counted steps instead of examples",
+        lambda run: (
+            run.origin.format == 1 and run.algorithm == "gossip" and (run["local_epochs"] or not run["batch_size"])
         ),
+    ),
+    Correction(
+        1,
+        "fedbn kept every layer of vectors on the devices, not only the normalization layers",
+        lambda run: run.algorithm == "fedbn" and run.data.get(OLD_MODELS),
+    ),
+    Correction(1, "the robust aggregation rule may have got too few messages to be robust", _lacks_messages),
+    Correction(
+        1,
+        "an owner could lose all examples to the test, validation or reference set",
+        lambda run: run.data.get(OLD_INPUTS) and "owners" in run.data,
+    ),
+    Correction(
+        2,
         "--mixing=adaptive did not adapt its weights in augmented and dual distillation",
+        lambda run: run.algorithm in ("augmented_distillation", "dual_distillation") and run["mixing"] == "adaptive",
     ),
-    (
-        lambda runs: any(run["weight_decay"] and run["algorithm"] in ("gradient_tracking", "dfedavgm") for run in runs),
+    Correction(
+        2,
         "the tracker of gradient_tracking and the momentum of dfedavgm left out --weight_decay",
+        lambda run: run["weight_decay"] and run.algorithm in ("gradient_tracking", "dfedavgm"),
     ),
-    (
-        lambda runs: any(run["gradient_noise"] and run["algorithm"] in _WRONG_NOISE for run in runs),
+    Correction(
+        2,
         "--gradient_noise also disturbed distillation steps, and was not averaged over the devices in centralized",
+        lambda run: run["gradient_noise"] and run.algorithm in _HAS_WRONG_NOISE,
     ),
-    (
-        lambda runs: _uses_own_code(runs, "algorithm", ALGORITHMS),
+    Correction(
+        2,
         "if its algorithm has presets such as a learning rate, they did not apply",
+        lambda run: run.has_own("algorithm", ALGORITHMS),
     ),
-]
-_CORRECTIONS[3] = [
-    (
-        lambda runs: any(run["algorithm"] == "student_distillation" for run in runs),
-        "if its models have running statistics, student_distillation took them from single minibatches, and with any "
-        "model, its fit amplified rounding errors",
+    Correction(2, "the objective of the study may have differed from the printed one", _has_wrong_objective),
+    Correction(
+        3,
+        "student_distillation took running statistics from single minibatches, and its fit amplified rounding errors",
+        lambda run: run.algorithm == "student_distillation",
     ),
-    # These faults depend on the user's code, which `config.json` does not describe.
-    (
-        lambda runs: _uses_own_code(runs, "models", MODELS),
+    Correction(
+        3,
         "if its models are written in Flax, their train flag was ignored, and all their variables were trained",
+        _may_have_flax_models,
     ),
-    (
-        lambda runs: _uses_own_code(runs, "optimizer", OPTIMIZERS),
+    Correction(
+        3,
         "if its optimizer has a schedule inside a wrapper such as MultiSteps, or for the weight decay, that schedule "
         "counted the wrong steps",
+        lambda run: run.has_own("optimizer", OPTIMIZERS),
     ),
-    (
-        lambda runs: _uses_own_code([run for run in runs if run["revision"] == 2], "algorithm", ALGORITHMS),
+    Correction(
+        3,
         "if its algorithm is a ddjax.method, its bytes ignored dtypes, and what the server sent without net.broadcast",
+        lambda run: run.revision == 2 and run.has_own("algorithm", ALGORITHMS),
     ),
-]
-_CORRECTIONS[3] += [
-    (
-        lambda runs: any(run["algorithm"] == "l_svrg" and not run["coin_probability"] for run in runs),
-        "the default --coin_probability of l_svrg was 0.1, and is now b/m for minibatches of b out of m examples",
+    Correction(
+        3,
+        "the default --coin_probability of l_svrg was 0.1 instead of b/m, for minibatches of b out of m examples",
+        lambda run: run.algorithm == "l_svrg" and not run["coin_probability"],
     ),
-    (
-        lambda runs: any(
-            run["algorithm"] == "marina" and run["batch_size"] and not run["coin_probability"] for run in runs
-        ),
-        "the default --coin_probability of marina was 1/(1 + ω), and is now at most b/(m + b) for minibatches of b out "
-        "of m examples",
+    Correction(
+        3,
+        "the default --coin_probability of marina could exceed b/(m + b), for minibatches of b out of m examples",
+        lambda run: run.algorithm == "marina" and run["batch_size"] and not run["coin_probability"],
     ),
-    (
-        lambda runs: any(
-            run["algorithm"] == "marina" and not (run["batch_size"] or run["gradient_noise"]) for run in runs
-        ),
+    Correction(
+        3,
         "marina counted two full gradients for a difference instead of one",
+        lambda run: run.algorithm == "marina" and not (run["batch_size"] or run["gradient_noise"]),
     ),
-]
-_DISTILLS_IN_STEPS = ("distillation", "server_distillation", "async_distillation")
-_AUGMENTS_REFERENCE = (*_DISTILLS_IN_STEPS, "dual_distillation", "feddf", "compressed_feddf")
-_CORRECTIONS[4] = [
-    (
-        lambda runs: any(run["augment"] and run["algorithm"] in _AUGMENTS_REFERENCE for run in runs),
+    Correction(
+        4,
         "--augment left the reference images as they were, which harms convolutional models",
+        lambda run: run["augment"] and run.algorithm in _AUGMENTS_REFERENCE,
     ),
-    (
-        lambda runs: any(_takes_one_pass(run) and _may_have_batch_norm(run) for run in runs),
+    Correction(
+        4,
         "if its models have BatchNorm, private and reference examples were normalized by different statistics",
+        _normalizes_in_one_pass,
     ),
-    (
-        lambda runs: _uses_own_code(_with_revisions(runs, 3), "models", MODELS),
+    Correction(
+        4,
         "if its models are NNX modules with their own train() or eval(), these methods were overridden",
+        lambda run: run.revision == 3 and _may_have_flax_models(run),
     ),
-    (
-        lambda runs: _uses_own_code(_with_revisions(runs, 3), "optimizer", OPTIMIZERS),
+    Correction(
+        4,
         "if its model is a pair (init, apply) with a state, a label function of Optax could select the wrong layers",
+        lambda run: run.revision == 3 and run.has_own("optimizer", OPTIMIZERS) and run.has_own("models", MODELS),
     ),
-    (
-        lambda runs: _uses_own_code(_with_revisions(runs, 3), "algorithm", ALGORITHMS),
-        "if its algorithm is a ddjax.method, its bytes from the server were too few with a masked or rare "
-        "net.broadcast, and too many if it returned a model that it had broadcast as [N, P]",
+    Correction(
+        4,
+        "if its algorithm is a ddjax.method, its bytes from the server, its omega and the steps of net.repeat could "
+        "be wrong",
+        lambda run: run.revision == 3 and run.has_own("algorithm", ALGORITHMS),
     ),
-    (
-        lambda runs: _uses_own_code(_with_revisions(runs, 2, 3), "algorithm", ALGORITHMS),
-        "if its algorithm is a ddjax.method, omega was 0 for a compressor that the method names, and net.repeat took "
-        "a step too many if a formula exceeded an integer by a rounding error",
-    ),
-]
-_CORRECTIONS[5] = [
-    (
-        lambda runs: any(map(_may_collapse, runs)),
+    Correction(
+        5,
         "--logit_adjustment hardly penalized missing classes, so distillation could collapse to one class",
+        _may_collapse,
     ),
-    (
-        lambda runs: any(map(_has_unscaled_builtin_models, runs)),
-        "if its inputs are pixels or a table, --loss kept them from being scaled for the built-in models",
+    Correction(
+        5,
+        "--loss kept pixels and tables from being scaled for the built-in models",
+        lambda run: run["loss_function"] and not (run["standardize"] or run.has_own("models", MODELS)),
     ),
-    (
-        lambda runs: any(run["loss_function"] or (run["metrics"] and run["has_code"]) for run in runs),
-        "if its loss or a metric depends on the other examples of a batch, it also got padding from another device, or "
-        "test batches that shrank with the number of devices",
+    Correction(
+        5,
+        "if its loss or a metric depends on the other examples of a batch, it also got padding from another device, "
+        "or test batches that shrank with the number of devices",
+        lambda run: run["loss_function"] or (run["metrics"] and run.has_code),
     ),
-    (
-        lambda runs: any(map(_casts_messages_on_gpu, runs)),
+    Correction(
+        5,
         "on a GPU, the compressor float16 did not round its messages",
+        lambda run: (
+            run.config.get("backend") == "gpu" and "float16" in (run["compressor"], run["parameter_compressor"])
+        ),
     ),
-    (
-        lambda runs: any(run["precision"] in ("tf32", "bfloat16") and run["has_code"] for run in runs),
+    Correction(
+        5,
         "if it has your own mixer, compressor or aggregation rule, that code multiplied matrices in the precision of "
         "training, not in float32",
+        lambda run: run["precision"] in ("tf32", "bfloat16") and run.has_code,
     ),
-]
-_CORRECTIONS[6] = [
-    (
-        lambda runs: any(
-            min(run["eval_every"], run["rounds"]) > 10**5 for run in runs if run["precision"] != "float64"
-        ),
+    Correction(
+        6,
         "with so many rounds between evaluations, rounding distorted the training loss and the simulated time",
+        lambda run: min(run["eval_every"], run["rounds"]) > 10**5 and run["precision"] != "float64",
     ),
-]
-_CORRECTIONS[8] = [
-    (
-        lambda runs: _uses_own_code([*filter(_has_sharded_server_model, _with_revisions(runs, 7))], "models", MODELS),
+    Correction(
+        6,
+        "texts were cut after 64 tokens, and linear models and MLPs got weaker features of them",
+        _counts_ngrams,
+        was_kept=True,
+    ),
+    Correction(
+        6,
+        "output k of a language model stood for the token k + 1",
+        lambda run: "next_token" in run.inputs and "outputs_by_id" not in run.inputs,
+        was_kept=True,
+    ),
+    Correction(6, "the folders of clients were taken for the classes", _has_owners_as_classes, was_kept=True),
+    Correction(
+        7,
+        "the default learning rate of regression depended on the number of devices and on the algorithm",
+        _has_rate_of_devices,
+        was_kept=True,
+    ),
+    Correction(
+        8,
         "if its model's predictions depend on their batch, the server's model got too low a score, because each core "
         "or accelerator evaluated only a few examples",
+        lambda run: run.revision == 7 and run.has_own("models", MODELS) and _has_sharded_server_model(run),
     ),
-]
-_CORRECTIONS[9] = [
-    (
-        lambda runs: any(map(_steps_after_robust_mixing, runs)),
+    Correction(
+        9,
         "if its devices have more than two neighbours, the estimates of distillation could explode under a robust "
         "aggregation rule or your own mixer",
+        _steps_after_robust_mixing,
     ),
-    (
-        lambda runs: len(runs) > 1 and any(map(_has_registered_inputs, runs)),
-        "if its dataset, partition, topology or model uses a global random generator, as after np.random.seed, runs "
-        "that were built at the same time disturbed each other's random numbers",
+    Correction(
+        9,
+        "if its dataset, partition or topology uses a global random generator, as after np.random.seed, runs that "
+        "were built at the same time disturbed each other's random numbers",
+        lambda run: run.job != "run" and _has_registered_inputs(run),
     ),
-]
-_CORRECTIONS[10] = [
-    (
-        lambda runs: any(map(_rounds_predictions_coarsely, runs)),
-        "if its consensus rule is built in or has no tables, a device added the error of an unbiased compressor to "
-        "its own predictions, which cost much accuracy with few bits",
+    Correction(
+        9,
+        "CHOCO's two default step sizes ignored the compressors",
+        lambda run: len(list_choco_steps(run.config["flags"])) > 1,
+        was_kept=True,
     ),
-    (
-        lambda runs: any(map(_attacks_own_rule, runs)),
+    Correction(
+        10,
+        "a device added the error of an unbiased compressor to its own predictions, which cost much accuracy with few "
+        "bits",
+        _rounds_predictions_coarsely,
+    ),
+    Correction(
+        10,
         "if its consensus rule sends other arrays than soft decisions, attackers forged them as if they were "
         "probabilities, which can make the rule look robust",
+        lambda run: run["byzantine"] and run["consensus"] not in CONSENSUS.own,
     ),
-]
-_CORRECTIONS[11] = [
-    (
-        lambda runs: any(map(_corrects_answers_twice, runs)),
-        "if its compressor is coarse, the mixer server corrected the errors of its answers twice, which could make "
-        "the models diverge",
+    Correction(
+        11,
+        "the mixer server corrected the errors of its answers twice, which could make the models diverge",
+        _corrects_answers_twice,
     ),
-    (
-        lambda runs: any(run["temperature"] != 1 for run in runs),
-        "if you use its perplexity, ensemble accuracy or disagreement, they were measured at the temperature of "
-        "distillation",
+    Correction(
+        11,
+        "the perplexity, the ensemble's accuracy and the disagreement were measured at the temperature of distillation",
+        lambda run: run["temperature"] != 1,
     ),
-    (
-        lambda runs: any(run["loss_function"] and "top_classes" in (run["compressor"] or "") for run in runs),
+    Correction(
+        11,
         "if its models have several positions per example, top_classes kept classes of all positions together",
+        lambda run: run["loss_function"] and "top_classes" in run["compressor"],
     ),
-    (
-        lambda runs: any(run["consensus"] and run["consensus"] not in CONSENSUS.own for run in runs),
+    Correction(
+        11,
         "if its consensus rule sends integers or Booleans, they were counted and compressed as floats",
+        lambda run: run["consensus"] not in CONSENSUS.own,
     ),
-]
-_CORRECTIONS[12] = [
-    (
-        lambda runs: any(run["algorithm"] == "powersgd" for run in runs),
-        "if a matrix starts without a gradient, as in LoRA, or has a lower rank than --rank, powersgd lost accuracy",
+    Correction(
+        11, "--reference_dataset set the scale of the private pixels", _is_scaled_by_other_source, was_kept=True
     ),
-    (
-        lambda runs: _uses_own_code(runs, "compressor", COMPRESSORS),
+    Correction(
+        12,
+        "powersgd sent factors that were larger than their matrix, and lost accuracy if a matrix had a low rank or "
+        "began without a gradient",
+        lambda run: run.algorithm == "powersgd",
+        was_kept=True,
+    ),
+    Correction(
+        12,
         "if its compressor is a copy of another one, it lost its declarations, such as that it is unbiased",
+        lambda run: run.has_own("compressor", COMPRESSORS),
     ),
-]
-
-
-def describe_corrections(folder: str, configs: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a warning for each corrected fault that affects stored runs.
-
-    Args:
-      folder: name of the sweep or of the single run, for the warnings.
-      configs: content of each run's `config.json`.
-    """
-    configs = [*configs]
-    faults = [
-        f"{folder!r} {'may have' if text.startswith('if ') else 'has'} wrong results from an earlier version of ddjax: "
-        f"{text}; repeat these runs in a new folder"
-        for text in _list_faults(configs)
-    ]
-    of_data = (
-        describe_misread_data(configs) + describe_misplacements(configs) + _describe_rates_by_devices(folder, configs)
-    )
-    return of_data + faults
-
-
-def _describe_rates_by_devices(folder: str, configs: Runs) -> list[str]:
-    """Return a warning if the default learning rates of stored runs differ because of how their data are divided."""
-    rates: dict[tuple, list[float]] = {}
-    for config in configs:
-        rate = config.get("picked", {}).get("learning_rate")
-        if rate and read_conventions(config).rate_basis == "devices":
-            names = "dataset", "target_column", "models", "optimizer", "batch_size", "distillation_weight", "seed"
-            rates.setdefault(tuple(map(config["flags"].get, names)), []).append(rate)
-    if all(max(group) <= 1.5 * min(group) for group in rates.values()):
-        return []
-    return [
-        f"{folder!r} has default learning rates from an earlier version of ddjax, which depend on the number of "
-        "devices and on the algorithm; repeat these runs in a new folder"
-    ]
-
-
-def describe_resumed_run(config: Mapping[str, Any]) -> list[str]:
-    """Return a warning for each corrected fault that affects a run with the result `config` of `upgrade_config`."""
-    start = "this run began with an earlier version of ddjax"
-    texts = [f"{start}: {text}; the remaining rounds are corrected" for text in _list_faults([config])]
-    if may_lack_messages(config):
-        mixing = config["flags"]["mixing"]
-        texts.append(f"{start}, which did not check that {mixing} gets enough messages to be robust")
-    return texts + describe_misread_data([config]) + describe_misplacements([config])
-
-
-def describe_misread_data(configs: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a warning for each dataset that stored runs have misread, and that their models need in that form."""
-    datasets = {config["flags"]["dataset"]: config for config in configs if config.get("data", {}).get("inputs")}
-    faults = []
-    for dataset, config in datasets.items():
-        is_oldest = read_conventions(config).reading == OLDEST_RULES
-        if is_oldest and (misreadings := [*_list_misreadings(dataset, config["flags"], config["data"])]):
-            faults += misreadings
-        elif is_layout_misread(config):
-            faults.append(f"misread the test set, the classes or the inputs of {dataset!r} (see CHANGELOG.md)")
-        elif are_signals_misread(config):
-            faults.append(f"did not read the files of {dataset!r} as signals (see CHANGELOG.md)")
-    return [f"an earlier version of ddjax {fault}; repeat this work in a new folder" for fault in faults]
-
-
-def _list_misreadings(dataset: str, flags: Mapping[str, Any], data: Mapping[str, Any]) -> Iterator[str]:
-    classes = data.get("classes")
-    has_pixels = data["inputs"].get("dtype") == "uint8"
-    if classes and has_pixels and dataset in data.get("files", ()) and _is_misread(dataset, classes):
-        yield (
-            f"took the folders {join_names(classes, 3)} of {dataset!r} for the classes, so the models predict clients, "
-            "domains or splits"
-        )
-    if dataset.startswith("tfds:"):
-        yield from list_earlier_faults(dataset.removeprefix("tfds:"), flags["data_dir"], data["inputs"]["shape"])
-
-
-def _is_misread(dataset: str, classes: Sequence[str]) -> bool:
-    with contextlib.suppress(InputError, OSError):
-        if Path(dataset).expanduser().is_dir():
-            return find_misread_classes(dataset) == {*classes}
-    return are_owner_names(classes) and not Path(dataset).suffix
-
-
-def _list_faults(configs: Iterable[Mapping[str, Any]]) -> list[str]:
-    defaults = Settings().values()
-    runs = [
-        (
-            config.get("revision", 0),
-            defaults
-            | upgrade_flags(config.get("flags", {}))
-            | {"has_code": bool(config.get("include") or config.get("objects")), "revision": config.get("revision")}
-            | {"backend": config.get("backend"), "accelerators": len(config.get("accelerators", ()))}
-            | {"sources": [*config.get("data", {}).get("files", ()), *re.findall(r"\w+", config.get("objects", ""))]},
-        )
-        for config in configs
-    ]
-    return [
-        text
-        for corrected, faults in _CORRECTIONS.items()
-        for affects, text in faults
-        if affects([run for revision, run in runs if revision < corrected])
-    ]
-
-
-def has_wrong_objective(config: dict[str, Any]) -> bool:
-    """Return whether one of the corrections to studies in revision 2 may concern a stored run."""
-    flags = config.get("flags", {})
-    task = config.get("data", {}).get("task")
-    is_misread = LINEAR_MODELS.get(flags.get("models"), "") not in ("", task)
-    return config.get("revision", 0) < 2 and bool(
-        is_misread or flags.get("weight_decay") or flags.get("algorithm") == "centralized"
-    )
+    Correction(
+        12,
+        "if its models have attention, low-rank compression factored it along the wrong axis",
+        _may_factor_attention,
+        was_kept=True,
+    ),
+    Correction(
+        12,
+        "--reference_bits rounded the columns of a table to evenly spaced levels",
+        lambda run: run["reference_bits"] and (len(run.inputs.get("shape", ())) == 1 or "signals" in run.inputs),
+        was_kept=True,
+    ),
+    Correction(
+        12,
+        "each device paid for all columns of the reference set, although it saw only its own",
+        lambda run: run["feature_views"] > 1 and run.data.get("reference", {}).get("bytes_to_distribute"),
+        was_kept=True,
+    ),
+    Correction(
+        13, "CHOCO's default step size changed when the run was extended", lambda run: "replaced_defaults" in run.config
+    ),
+)

@@ -1,125 +1,67 @@
-"""The `Conventions` of each release, which the work that it began keeps.
-
-They depend on the data, so they are no part of a run's name, and a folder has to record them.
-"""
+"""Defaults that have changed, as the explicit settings with which stored work keeps its numbers."""
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from ddjax.data.reading_rules import OLDEST_RULES, ReadingRules
-from ddjax.errors import InputError
-from ddjax.experiments.options.conventions import Conventions
+from ddjax.algorithms import ALGORITHMS
+from ddjax.learning import OPTIMIZERS
 
-_UNTIL_0_11 = Conventions(
-    compresses_baselines=False, fits_matrices=False, rounds_to_quantiles=False, charges_views=False
-)
-_UNTIL_0_10 = _UNTIL_0_11._replace(
-    reading=ReadingRules(ignores_case_of_categories=False, adapts_reference=False, scales_by_own_inputs=False)
-)
-_UNTIL_0_8 = _UNTIL_0_10._replace(uniform_start=True, adapts_choco_step=False, reads_graph_declarations=False)
-_BY_RELEASE = {  # the oldest first; the releases before it had the same conventions
-    "0.5": _UNTIL_0_8._replace(
-        reading=OLDEST_RULES,
-        rate_basis="task",
-        marks_words=False,
-        samples_disagreement=False,
-        limits_optax_sgd=False,
-        skips_hidden_files=False,
-        sorts_nodes_by_number=False,
-    ),
-    "0.6": _UNTIL_0_8._replace(
-        reading=OLDEST_RULES._replace(
-            finds_class_level=True,
-            allows_missing_header=True,
-            opens_named_files=True,
-            resamples_audio=True,
-            recognizes_leaf_inputs=True,
-            assembles_tfds=True,
-        ),
-        rate_basis="devices",
-        sorts_nodes_by_number=False,
-    ),
-    "0.7": _UNTIL_0_8._replace(
-        reading=_UNTIL_0_10.reading._replace(
-            sorts_owners_by_number=False, reads_signals_as_tables=False, allows_checksum_suffixes=False
-        ),
-        sorts_nodes_by_number=False,
-    ),
-    "0.8": _UNTIL_0_8,
-    "0.9": _UNTIL_0_10,
-    "0.11": _UNTIL_0_11,
-    "0.12": Conventions(),
-}
+_CONSTANT_RATE = 0.05
+_CIFAR_SIZE = 32 * 32 * 3
+_CHOCO_STEPS = {"parameters": 0.04, "soft_decisions": 0.4, "logits": 1.0, "beer": 0.2, "lead": 1.0}
 
 
-def read_conventions(record: Mapping[str, Any]) -> Conventions:
-    """Return the conventions of the work with this content of `config.json` or `sweep.json`.
+def find_earlier_defaults(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return setting → value for what a run left open, and what ddjax 0.`release` chose differently from today.
 
-    Raises:
-      InputError: a later version of ddjax began the work.
+    Args:
+      flags: the run's settings, with `None` for those that it does not use.
+      release: `Origin.defaults`.
+      config: the record of the run or, if it is unfinished, of a run with the same data and models; may be empty.
     """
-    release = _read_release(record)
-    if release not in _BY_RELEASE:
-        raise InputError(f"the stored work has the defaults of ddjax {release}; upgrade ddjax to open it")
-    return _BY_RELEASE[release]
+    picked = config.get("picked", {})
+    values: dict[str, Any] = {}
+    if release <= 6 and flags.get("learning_rate") == 0 and _has_other_rate(flags, release, config):
+        values["learning_rate"] = picked.get("learning_rate", _CONSTANT_RATE)
+    if release <= 8 and has_estimates(flags):
+        values["uniform_start"] = True
+    steps = list_choco_steps(flags)
+    if release <= 8 and len(steps) == 1:
+        values["choco_step_size"] = min(steps)
+        if flags.get("consensus_step_size") == 0 and "consensus_step_size" in picked:
+            values["consensus_step_size"] = picked["consensus_step_size"]
+    return values
 
 
-def read_run_conventions(config: Mapping[str, Any]) -> Conventions:
-    """Return the conventions with which a stored run resumes, including the values that it has recorded."""
-    inputs = config.get("data", {}).get("inputs", {})
-    return read_conventions(config)._replace(
-        recorded_rate=config.get("picked", {}).get("learning_rate"),
-        earlier_rounds=config.get("flags", {}).get("rounds"),
-        outputs_by_id="next_token" not in inputs or "outputs_by_id" in inputs,
-    )
-
-
-def record_conventions(conventions: Conventions) -> dict[str, Any]:
-    """Return the entries of `config.json` and `sweep.json` that `read_conventions` reads."""
-    release = _find_release(conventions)
-    return {"earlier_defaults": release == "0.5", "defaults_of": release}
-
-
-def choose_oldest(candidates: Iterable[Conventions]) -> Conventions:
-    """Return those of the `candidates` that belong to the earliest release."""
-    releases = {*map(_find_release, {*candidates})}
-    return next((conventions for release, conventions in _BY_RELEASE.items() if release in releases), Conventions())
-
-
-def describe_conventions(conventions: Conventions) -> str:
-    """Return a note for a sweep that continues with these conventions; empty if they are those of new work."""
-    if conventions == Conventions():
-        return ""
-    release = _find_release(conventions)
-    return f"note: the stored sweep keeps the defaults of ddjax {release} for its algorithms and for reading its data"
-
-
-def name_relevant_defaults(config: Mapping[str, Any]) -> dict[str, str]:
-    """Return topic → rule, for each default that concerns a stored run and has changed between releases."""
-    conventions = read_conventions(config)
+def _has_other_rate(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> bool:
     data = config.get("data", {})
-    inputs = data.get("inputs", {})
-    rules = {}
-    if inputs.get("tokens") and "next_token" not in inputs and "tokenizer" not in inputs:
-        rules["ddjax defaults for texts"] = str(conventions.marks_words)
-    if "choco_step_size" in config.get("picked", {}):
-        rules["ddjax defaults for CHOCO"] = str(conventions.adapts_choco_step)
-    if "learning_rate" in config.get("picked", {}):
-        if config["flags"]["optimizer"] not in ("sgd", "momentum", "nesterov"):
-            rules["ddjax defaults for optimizers"] = str(conventions.rate_basis != "task")
-        elif data.get("task") != "classification" or math.prod(inputs.get("shape", ())) > 32 * 32 * 3:
-            rules["ddjax defaults for SGD"] = conventions.rate_basis
-    flags = config.get("flags", {})
-    if flags.get("algorithm") in ("distillation", "async_distillation") and flags.get("consensus") == "gradient":
-        rules["ddjax defaults for the start of estimates"] = str(conventions.uniform_start)
-    return rules
+    if data.get("task") == "regression":
+        # Since 0.6, the default rate also tightens Polyak's limit, so it stays a default, which a resumed run keeps.
+        return release <= 5 and "learning_rate" in config.get("picked", {})
+    is_large = math.prod(data.get("inputs", {}).get("shape", ())) > _CIFAR_SIZE
+    is_adaptive = flags.get("optimizer") not in (None, "sgd", "momentum", "nesterov")
+    is_complete = flags.get("optimizer") not in OPTIMIZERS.own and "learning_rate" not in config.get("picked", {})
+    return not is_complete and (is_large or (release <= 5 and is_adaptive))
 
 
-def _read_release(record: Mapping[str, Any]) -> str:
-    return record.get("defaults_of", "0.5" if record.get("earlier_defaults", True) else "0.6")
+def has_estimates(flags: Mapping[str, Any]) -> bool:
+    """Return whether a run uses the setting `uniform_start`."""
+    if flags.get("study_settings"):
+        return False
+    is_gradient = flags["algorithm"] == "distillation" and flags.get("consensus") == "gradient"
+    return is_gradient or flags["algorithm"] == "async_distillation"
 
 
-def _find_release(conventions: Conventions) -> str:
-    general = conventions._replace(recorded_rate=None, earlier_rounds=None, outputs_by_id=True)
-    return next(release for release, candidate in _BY_RELEASE.items() if candidate == general)
+def list_choco_steps(flags: Mapping[str, Any]) -> set[float]:
+    """Return the constants that stood for a run's default `choco_step_size` until 0.8; two mixers may have two."""
+    entry = ALGORITHMS.own.get(flags["algorithm"].partition(":")[0])
+    if flags.get("choco_step_size") != 0:
+        return set()
+    mixing = entry.fixed.get("mixing", flags.get("mixing")) if entry else flags.get("mixing")
+    users = [entry.name] if entry else []
+    if mixing == "choco":
+        users.append(entry.mixes if entry else "parameters")
+    if flags.get("parameters_every") and (flags.get("parameter_mixing") or mixing) == "choco":
+        users.append("parameters")
+    return {_CHOCO_STEPS[user] for user in users if user in _CHOCO_STEPS}

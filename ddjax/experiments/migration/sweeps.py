@@ -1,91 +1,161 @@
-"""Support for reading and continuing sweeps that an earlier version of ddjax began."""
+"""Translation of a `sweep.json`, and the matching of its runs with those that this version plans."""
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
+import functools
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments.migration.defaults import find_earlier_defaults, has_estimates
+from ddjax.experiments.migration.names import rename_presets, rename_settings
+from ddjax.experiments.migration.origins import ORIGIN, Origin, has_first_format, read_origin
 from ddjax.experiments.migration.runs import load_stored_config, reset_replaced_settings, upgrade_flags
+from ddjax.experiments.options.conditions import BINDING, escapes_condition
+from ddjax.experiments.options.distillation_weight import OPTAX_PRESET
 from ddjax.experiments.options.fields import Deferred
 from ddjax.experiments.options.grids import ANNOTATIONS
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
+from ddjax.version import FORMAT
 
-# A stored run without these settings needs no translation.
-_ADDED_AFTER_294D11F4 = {
-    "loss_function",
-    "frozen",
-    "polyak_limit",
-    "position_mask",
-    "max_length",
-    "image_size",
-    "reference_bits",
-    "server_model",
-}
+# Key of a translated plan, which stays when the plan is written. Its value maps the name of each run that keeps earlier
+# defaults to the names of these settings.
+KEPT = "kept_defaults"
+_OF_REVISION_2 = "l1_penalty"  # since this setting exists, runs list the same settings as used as they do today
 # Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
 # FedMD and its like have gained the compressor in 0.12.
-_GAINED = {
-    "compressor",
-    "sample_rate",
-    "target_column",
-    "ignore_columns",
-    "input_key",
-    "encoding",
-    "comment",
-    "task",
-    "data_dir",
-}
-UNRECORDED_SHARDS = "unrecorded_shards"  # key of `sweep.json` that keeps the result of `has_unrecorded_shards`
-FIRST = "442a648"  # commit of the first format, which had a different `fedmd` and default learning rate
+_GAINED = {"compressor", "sample_rate", "target_column", "ignore_columns", "input_key", "encoding", "comment", "task"}
+_GAINED.add("data_dir")
+_FIRST_RATE = 0.05  # the default learning rate of the first format, which its runs recorded as if it were given
 
 
-def upgrade_run_values(saved: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Translate a stored run's settings into this version's `SweepRun.values`, including `target_accuracy`.
+def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return today's form of the content of the `sweep.json` in a folder; a translated plan also has its `Origin`.
 
-    Args:
-      saved: the run's settings in `sweep.json`.
-      folder: folder of the run, which need not exist.
+    Raises:
+      InputError: a later release wrote the plan.
     """
-    flags: Mapping[str, Any] = {"algorithm": "", **saved}
+    origin = read_origin(stored, next(iter(stored["cells"].values()), {}))
+    if origin.format == FORMAT:
+        return dict(stored)
+    is_first = "began" in stored or origin.format == 1
+    cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
+    finished = {_identify_texts(values): name for name, values in cells.items() if (folder / "cells" / name).is_dir()}
+    read_sample = functools.cache(lambda name: load_stored_config(folder / "cells" / name) if name else {})
+    kept = {}
+    for name, values in cells.items():
+        sample = read_sample(finished.get(_identify_texts(values)))
+        defaults = find_earlier_defaults(values, origin.defaults, sample)
+        if "study_settings" in values or sample.get("data", {}).get("task") == "regression":
+            defaults.pop("learning_rate", None)  # which differs between seeds
+        if is_first and values.get("learning_rate") == _FIRST_RATE:
+            defaults["learning_rate"] = _FIRST_RATE
+        values |= {"uniform_start": False if has_estimates(values) else None} | defaults
+        if defaults:
+            kept[name] = [*defaults]
+    plan = {**stored, "cells": cells, KEPT: kept, "format": FORMAT, ORIGIN: origin._asdict()}
+    if "presets" in stored:
+        unrecorded = {OPTAX_PRESET: 0.0} if origin.defaults <= 5 else {}
+        plan["presets"] = unrecorded | rename_presets(stored["presets"])
+    # Of the commits without a version of their own, only the last wrote checkpoints, for which the revision counts.
+    version = stored["versions"]["ddjax"]
+    return plan | {"revision": 3 if ".dev" in version else int(version.split(".")[1])}
+
+
+def _identify_texts(values: Mapping[str, Any]) -> tuple:
+    """Return a key that is equal for the runs with the same data, models, optimizer and graph."""
+    return tuple((name, value) for name, value in values.items() if isinstance(value, str))
+
+
+def _upgrade_values(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Translate the settings of a run into `SweepRun.values` with `target_accuracy`; its `folder` need not exist."""
+    flags: Mapping[str, Any] = {"algorithm": "", **stored}
     if flags["algorithm"] == "fedmd":
-        flags = _run_flags(folder) or flags
+        # Commit 0d0a73a continued sweeps of the first format, and listed their `fedmd` as if it were its own.
+        recorded = load_stored_config(folder).get("flags", flags)
+        flags = recorded if has_first_format(recorded) else flags
     reset = reset_replaced_settings(flags)
     if reset and load_stored_config(folder).get("revision", 0) < 3:
         flags = {**flags, **reset}
     values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
-    has_parameters = values.keys() - Settings.__dataclass_fields__.keys() - {*ANNOTATIONS} and not _is_legacy_format(
-        flags
-    )
-    may_need_user_code = "include" in flags or has_parameters  # without which the settings cannot be resolved again
-    is_up_to_date = flags.keys() >= BUILTIN_LISTED.keys() - _ADDED_AFTER_294D11F4
-    if not flags["algorithm"] or may_need_user_code or is_up_to_date:
-        return dict(flags)
+    parameters = values.keys() - Settings.__dataclass_fields__.keys() - {*ANNOTATIONS}
+    # Without the user's code, the settings cannot be resolved again.
+    may_need_code = "include" in flags or (parameters and not has_first_format(flags))
+    if not flags["algorithm"] or may_need_code or _OF_REVISION_2 in flags:
+        return rename_settings(flags)
     settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
-    label = {name: saved[name] for name in ANNOTATIONS if name in saved}
-    return used_values(Settings(**settings)) | label | {"target_accuracy": saved.get("target_accuracy", "")}
+    label = {name: stored[name] for name in ANNOTATIONS if name in stored}
+    return used_values(Settings(**settings)) | label | {"target_accuracy": stored.get("target_accuracy", "")}
 
 
-def needs_config(saved: Mapping[str, Any]) -> bool:
-    """Return whether `upgrade_run_values` reads the `config.json` of a run with these stored settings."""
-    flags = {"algorithm": "", **saved}
-    return flags["algorithm"] == "fedmd" or bool(reset_replaced_settings(flags))
+def list_needed_configs(stored: Mapping[str, Any]) -> list[str]:
+    """Return the runs whose `config.json` `upgrade_plan` needs, besides one of all that differ only in numbers."""
+    if "format" in stored:
+        return []
+    runs = {name: {"algorithm": "", **values} for name, values in stored.get("cells", {}).items()}
+    return [name for name, flags in runs.items() if flags["algorithm"] == "fedmd" or reset_replaced_settings(flags)]
 
 
-def _run_flags(folder: Path) -> dict[str, Any]:
-    """Return the flags from a run's `config.json` if it has the earliest storage format; otherwise an empty mapping.
+def sketch_config(plan: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Make what `find_corrections` needs of a `config.json`, for a run that has begun but has no record."""
+    values = {name: value for name, value in plan["cells"][name].items() if value is not None}
+    config = {key: value for key, value in plan.items() if key != "cells"}
+    return config | {
+        "flags": Settings().values() | values,
+        "include": values.get("include", ""),
+        "data": {},
+        "picked": {},
+    }
 
-    The flags in `sweep.json` cannot be used instead. When a later version of ddjax continued a sweep of that format, it
-    recorded the old algorithm `fedmd` as if it were the current algorithm of that name.
-    """
-    flags = load_stored_config(folder).get("flags")
-    return flags if isinstance(flags, dict) and _is_legacy_format(flags) else {}
+
+def list_requested_names(plan: Mapping[str, Any]) -> set[str]:
+    """Return the names that this version gives to the runs of the command of a translated plan; else an empty set."""
+    names = plan["cells"] if KEPT in plan else ()
+    requested = {name: _reset_kept(plan["cells"][name], plan[KEPT].get(name, ())) for name in names}
+    return {
+        hashed_run_name(values | {"target_accuracy": None}) + split_copy(name)[1] for name, values in requested.items()
+    }
+
+
+def _reset_kept(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {**values, **{name: BUILTIN_LISTED[name].default for name in names}}
+
+
+def keep_defaults(
+    runs: Sequence[SweepRun], saved: Mapping[str, dict[str, Any]], plan: Mapping[str, Any]
+) -> list[SweepRun]:
+    """Give the planned `runs` the earlier defaults of the `saved` runs that differ from them at most in the seed."""
+    configurations = {}
+    for name, settings in plan.get(KEPT, {}).items():
+        requested = _reset_kept(saved[name], settings) | {"seed": 0}
+        configurations[repr(requested)] = requested, {setting: saved[name][setting] for setting in settings}
+
+    def keep(run: SweepRun) -> SweepRun:
+        for requested, defaults in configurations.values():
+            if not _classify_differences(requested | {"seed": run.values["seed"]}, run).changed:
+                values = run.values | defaults
+                name = hashed_run_name(values) + split_copy(run.name)[1]
+                return run._replace(name=name, settings=dataclasses.replace(run.settings, **defaults), values=values)
+        return run
+
+    return [*map(keep, runs)]
+
+
+def explain_mismatch(stored: Mapping[str, Any], runs: Sequence[SweepRun], plan: Mapping[str, Any]) -> str:
+    """Return why the command of a stored run no longer plans it, if a correction is the cause; else an empty text."""
+    if ORIGIN not in plan or Origin(**plan[ORIGIN]).defaults >= 12 or stored.get("compressor") is not None:
+        return ""
+    if not any(_classify_differences(stored, run).changed == {"compressor"} for run in runs):
+        return ""
+    return (
+        f"it has results with an error that ddjax 0.12 has corrected (a shared --compressor did not reach "
+        f"{stored['algorithm']}); finish it with ddjax 0.12.0, or repeat it in a new folder"
+    )
 
 
 def match_stored_runs(
-    path: Path, saved: Mapping[str, dict[str, Any]], runs: Sequence[SweepRun]
+    path: Path, saved: Mapping[str, dict[str, Any]], runs: Sequence[SweepRun], plan: Mapping[str, Any]
 ) -> tuple[list[SweepRun], dict[str, dict[str, Any]]]:
     """Find the runs that another version of ddjax has planned from the same command under other names.
 
@@ -93,6 +163,7 @@ def match_stored_runs(
       path: folder of the sweep.
       saved: name → values, for the runs in that folder.
       runs: the runs that this process has planned.
+      plan: result of `upgrade_plan`.
 
     Returns:
       The `runs`, with the stored name wherever a stored run is the same, and the finished runs that keep their values.
@@ -103,7 +174,8 @@ def match_stored_runs(
     for name, stored in saved.items():
         if name in planned_names:
             continue
-        if any(_lacks_participation(stored, run) for run in runs):
+        is_left_out = KEPT in plan and _lacks_condition(stored, saved.values(), runs)
+        if is_left_out or any(_lacks_participation(stored, run) for run in runs):
             earlier[name] = stored
             continue
         if not (path / "cells" / name).is_dir():  # only results are worth keeping under their earlier values
@@ -169,10 +241,19 @@ def _can_reuse(run: SweepRun, differences: _Differences) -> bool:
 
 def _lacks_participation(stored: Mapping[str, Any], run: SweepRun) -> bool:
     """Return whether commit ca758137 stored this run of `ef21` or `marina` with all devices, as they then required."""
-    names = {"participation", "client_fraction"}
     if run.settings.algorithm not in ("ef21", "marina") or stored.get("participation") is not None:
         return False
-    return any(run.values[name] < 1 for name in names) and _classify_differences(stored, run).changed <= names
+    return run.values["participation"] < 1 and _classify_differences(stored, run).changed <= {"participation"}
+
+
+def _lacks_condition(
+    stored: Mapping[str, Any], others: Collection[Mapping[str, Any]], runs: Sequence[SweepRun]
+) -> bool:
+    """Return whether 0.3 ran an algorithm without the privacy or the attack under which it is now left out."""
+    if any(run.settings.algorithm == stored["algorithm"] for run in runs):
+        return False
+    conditions = {(name, values.get(name)) for values in others for name in BINDING if stored.get(name) is None}
+    return any(escapes_condition(stored["algorithm"], name, value) for name, value in conditions)
 
 
 def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
@@ -190,42 +271,3 @@ def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
 def _is_same_value(stored: Any, value: Any) -> bool:
     """Compare two values; until ca758137, the text of a formula lacked the NumPy integers that it had captured."""
     return stored == value or (isinstance(value, Deferred) and value.startswith(f"{stored} ("))
-
-
-def _is_legacy_format(flags: Mapping[str, Any]) -> bool:
-    """Return whether flags have the first storage format, the only one in which `upgrade_flags` renames `fedmd`."""
-    return upgrade_flags({**flags, "algorithm": "fedmd"})["algorithm"] != "fedmd"
-
-
-def is_legacy_sweep(plan: Mapping[str, Any]) -> bool:
-    """Return whether the sweep with this stored plan was begun in ddjax's earliest storage format (commit 442a648)."""
-    return plan.get("began") == FIRST or any(map(_is_legacy_format, plan.get("cells", {}).values()))
-
-
-def has_unrecorded_shards(plan: Mapping[str, Any]) -> bool:
-    """Return whether commit 294d11f4 or an earlier one began the sweep with this content of `sweep.json`."""
-    runs = plan.get("cells", {}).values()
-    return UNRECORDED_SHARDS in plan or any(_ADDED_AFTER_294D11F4.isdisjoint(values) for values in runs)
-
-
-def upgraded_run_names(runs: Iterable[Mapping[str, Any]]) -> set[str]:
-    """Return the names that this version of ddjax would give to stored runs with these migrated values."""
-    return {*map(hashed_run_name, runs)}
-
-
-def translate_legacy_lists(lists: Mapping[str, Any], sweep: Any) -> tuple[dict[str, Any], Any]:
-    """Translate a sweep command written for the earliest version of ddjax, so that it keeps its original meaning.
-
-    In the flag values `lists`, and in `exclude` of the `SweepSettings`, `fedmd` becomes `server_distillation`. The
-    learning rate defaults to 0.05.
-    """
-    lists = {**lists, "learning_rate": lists.get("learning_rate", "0.05")}
-    if "algorithm" in lists:
-        lists["algorithm"] = _rename_fedmd(",".join(np.atleast_1d(lists["algorithm"])), "")
-    exclude = tuple(_rename_fedmd(text, "algorithm=") for text in sweep.exclude)
-    return lists, dataclasses.replace(sweep, exclude=exclude)
-
-
-def _rename_fedmd(text: str, prefix: str) -> str:
-    """In the comma-separated `text`, replace each item `<prefix>fedmd` with `<prefix>server_distillation`."""
-    return ",".join(f"{prefix}server_distillation" if part == f"{prefix}fedmd" else part for part in text.split(","))

@@ -55,7 +55,6 @@ class Identity:
       definitions: `MODULE:QUALNAME` of the libraries' functions and classes, whose modules the parts leave out.
       versions: package → version, for Python and for the libraries whose code the object uses.
       opaque: type of a value that does not reveal its contents, so that the hashes miss it; empty if there is none.
-      sources: the two values that earlier releases hashed, for `migration`; a pickle leaves them out.
     """
 
     digest: str
@@ -63,15 +62,11 @@ class Identity:
     definitions: Sequence[str] = dataclasses.field(compare=False, repr=False)
     versions: Mapping[str, str] = dataclasses.field(compare=False, repr=False)
     opaque: str = ""
-    sources: tuple[Any, ...] = dataclasses.field(default=(), compare=False, repr=False)
 
     @classmethod
     def from_digest(cls, digest: str) -> "Identity":
         """Make the identity of a file or of arrays, which have no parts."""
         return cls(digest, {}, (), {})
-
-    def __reduce__(self) -> tuple:
-        return Identity, (self.digest, self.parts, self.definitions, self.versions, self.opaque)
 
     def to_json(self) -> dict[str, Any]:
         """Return what a folder records."""
@@ -85,9 +80,8 @@ class Instance(NamedTuple):
     fields: Mapping[str, Any]
 
 
-def identify(value: Any, sources: tuple[Any, Any] | None = None) -> Identity:
-    """Compute the identity of any object; `sources` are needed only if they are not the `value` itself."""
-    sources = sources or (value, value)
+def identify(value: Any) -> Identity:
+    """Compute the identity of any object."""
     names: set[str] = set()
     texts: set[str] = set()
     while True:  # an attribute can lead to further code, which names further attributes
@@ -97,13 +91,11 @@ def identify(value: Any, sources: tuple[Any, Any] | None = None) -> Identity:
             walk.visit(value, "object")
         except RecursionError:
             kind = type(value).__name__
-            return dataclasses.replace(identify(kind, sources), opaque=kind)
+            return dataclasses.replace(identify(kind), opaque=kind)
         if len(names) + len(texts) == count or not walk.has_selected:
             parts = {name: part.hexdigest()[:12] for name, part in walk.parts.items()}
             versions = {package: libraries.find_version(package) for package in sorted(walk.packages)}
-            return Identity(
-                walk.whole.hexdigest()[:12], parts, sorted(walk.definitions), versions, walk.opaque, sources
-            )
+            return Identity(walk.whole.hexdigest()[:12], parts, sorted(walk.definitions), versions, walk.opaque)
 
 
 class _Walk:

@@ -352,17 +352,17 @@ class ObjectNames:
             return "+".join(selection)
         as_predicate(selection)  # refuses other objects
         entry = _make_function_entry(self._free_name(_name_function(selection) or "filter"), selection)
-        return self._add(FUNCTIONS, entry, selection, (selection, re.sub(r" at 0x\w+", "", repr(selection))))
+        return self._add(FUNCTIONS, entry, selection)
 
     def _free_name(self, name: str) -> str:
         stem = re.sub(r"\W", "", name)
         names = {named.entry.name for named in self.objects} | self._reserved
         return next(name for name in (stem, *(f"{stem}_{n}" for n in range(2, len(names) + 2))) if name not in names)
 
-    def _add(self, registry: Registry, entry: Entry, code: Any, source: Any = None) -> str:
-        """Name an object that counts as `code`; earlier releases hashed its `source` instead, if it has one."""
+    def _add(self, registry: Registry, entry: Entry, code: Any) -> str:
+        """Name an object that counts as `code`."""
         with torch_state():  # the conversion in another thread may have replaced a module's parameters
-            identity = identify(code, None if source is None else (source, source))
+            identity = identify(code)
         self.objects.append(NamedObject(registry, entry, identity.digest, identity))
         return entry.name
 
@@ -396,13 +396,13 @@ class ObjectNames:
                 "models takes names, classes or modules of Flax or PyTorch, functions that construct them, or a pair "
                 f"(init, apply); got a {type(model).__name__}"
             )
-        return self._add(MODELS, module_entry(model, self._free_name(name_model(model))), _describe_model(model), model)
+        return self._add(MODELS, module_entry(model, self._free_name(name_model(model))), _describe_model(model))
 
     def _name_optimizer(self, optimizer: Any, prefix: str = "") -> str:
         name = self._free_name(f"{prefix}optax")
         if isinstance(optimizer, optax.MultiSteps):
             complete = CompleteOptimizer(name, lambda learning_rate: optimizer.gradient_transformation())
-            return self._add(OPTIMIZERS, complete, Instance(type(optimizer), vars(optimizer)), vars(optimizer))
+            return self._add(OPTIMIZERS, complete, Instance(type(optimizer), vars(optimizer)))
         if isinstance(optimizer, optax.GradientTransformation):
             return self._add(OPTIMIZERS, CompleteOptimizer(name, lambda learning_rate: optimizer), optimizer)
         if not callable(optimizer) or getattr(optimizer, "__module__", "").startswith("torch"):

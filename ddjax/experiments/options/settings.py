@@ -11,7 +11,6 @@ from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.errors import InputError
-from ddjax.experiments.options.conventions import Conventions
 from ddjax.experiments.options.fields import Deferred, Field, Role, Sweep, builtin_fields, setting, stored_name
 from ddjax.experiments.options.formulas import mentions_devices
 from ddjax.experiments.options.keywords import convert_keywords, include_named_files
@@ -771,6 +770,14 @@ class Settings:
         registry=SCHEDULES,
         displaces=("consensus",),
     )
+    uniform_start: bool = _distillation(
+        False,
+        "Whether a device's estimate of the mean soft decision starts uniform over the classes, instead of at its own "
+        "first soft decision.",
+        kw_only=True,
+        yields=True,
+        takes_sparse=True,
+    )
     distillation_weight: float = _strength(
         10.0,
         "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). A "
@@ -1262,9 +1269,8 @@ class Settings:
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True)
     # The `participation` of an algorithm that samples its clients itself; `resolve_settings` moves it here.
     sampled_fraction: float = dataclasses.field(default=1.0, kw_only=True, repr=False)
-    # Further fields of `data.SplitOptions`, with which a resumed run divides its data as it did at its start.
-    split_options: tuple[tuple[str, Any], ...] = dataclasses.field(default=(), kw_only=True, repr=False)
-    _conventions: Conventions = dataclasses.field(default=Conventions(), kw_only=True, repr=False)
+    # The default learning rate that a resumed run chose at its start.
+    resumed_rate: float | None = dataclasses.field(default=None, kw_only=True, repr=False)
 
     _present = frozenset[str]()  # names of the constructor's arguments, even if their values equal the defaults
     _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
@@ -1350,16 +1356,6 @@ def select_fields(read: Callable[[Field], T]) -> dict[str, T]:
 def list_derived_fields(settings: type) -> frozenset[str]:
     """Return the names of the fields that ddjax fills in, and that are therefore no flags or keywords."""
     return frozenset(field.name for field in dataclasses.fields(settings) if not field.metadata) - {"added"}
-
-
-def get_conventions(settings: Settings) -> Conventions:
-    """Return the conventions of the release that began a run; those of this version for a new run."""
-    return settings._conventions
-
-
-def replace_conventions(settings: Settings, conventions: Conventions) -> Settings:
-    """Return the settings of a run that keeps the conventions of an earlier release."""
-    return dataclasses.replace(settings, _conventions=conventions)
 
 
 def list_given_names(settings: Settings) -> tuple[frozenset[str], frozenset[str]]:

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 from ddjax.backend.fingerprints import hash_text
 from ddjax.errors import InputError
-from ddjax.experiments.migration import objects as legacy
 from ddjax.experiments.options.identity import BYTECODE, OWN
 from ddjax.experiments.options.libraries import is_defined, shorten_name
 from ddjax.experiments.options.objects import Code
@@ -32,14 +31,18 @@ class Verdict(NamedTuple):
 
 def read_record(code: Code, config: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return what the content of a `config.json` records about an object; the `digest` is empty if that is nothing."""
-    return config.get("identities", {}).get(code.label) or legacy.read_earlier_record(code.label, config)
+    return config.get("identities", {}).get(code.label) or {"digest": _find_digest(code, config)}
+
+
+def _find_digest(code: Code, config: Mapping[str, Any]) -> str:
+    """Return the digest under which a record names an included file or an object."""
+    pairs = [text.rpartition(":")[::2] for key in ("objects", "include") for text in config.get(key, "").split(",")]
+    return next((digest for name, digest in pairs if name == code.name), "")
 
 
 def list_recorded_digests(config: Mapping[str, Any]) -> dict[str, str]:
     """Return `Code.label` → the `digest` of its record, for all objects of a `config.json`."""
-    earlier = {label: legacy.read_earlier_record(label, config) for label in legacy.list_earlier_labels(config)}
-    records = earlier | config.get("identities", {})
-    return {label: record["digest"] for label, record in records.items()}
+    return {label: record["digest"] for label, record in config.get("identities", {}).items()}
 
 
 def check_code(
@@ -119,8 +122,9 @@ def _compare_record(code: Code, record: Mapping[str, Any], since: str, tolerates
         imports = ", or a module that it imports," if "+" in code.identity.digest else ""
         is_same = code.identity.digest == record["digest"]
         return Verdict("" if is_same else f"the {code.label}{imports} has changed {since}")
-    compare = _compare_identity if "parts" in record else _compare_earlier_hashes
-    verdict = compare(code, record, since)
+    if "parts" not in record:
+        return _doubt(code, since, "its record says too little for a comparison")
+    verdict = _compare_identity(code, record, since)
     if code.identity.opaque and not verdict.refusal:
         reason = f"it uses an object of the type {code.identity.opaque}, which cannot be compared"
         warning = f"the {code.label} may have changed: {reason}"
@@ -169,25 +173,9 @@ def _list_replaced(stored: Collection[str], definitions: Collection[str]) -> lis
     return [name for name in stored if name not in definitions and shorten_name(name) in new and is_defined(name)]
 
 
-def _compare_earlier_hashes(code: Code, record: Mapping[str, Any], since: str) -> Verdict:
-    upgrades = _list_upgrades(code, record)
-    has_digest = not record["earlier_digest"] or legacy.has_earlier_digest(code, record["earlier_digest"])
-    has_fingerprints = legacy.has_earlier_fingerprints(code, record)
-    if has_digest and has_fingerprints:
-        return _accept(code, upgrades)
-    if legacy.is_incomparable(code, record):
-        return _accept(code, upgrades, "its own code")
-    may_be_upgraded = upgrades or "ddjax" in code.identity.versions
-    if may_be_upgraded and record["fingerprints"] and has_fingerprints:
-        return _accept(code, upgrades, "which functions of libraries it uses")
-    versions = f", with {_join(upgrades.values())}" if upgrades else ""
-    reason = f"its hash differs, and an earlier version of ddjax recorded too little to say why{versions}"
-    return _doubt(code, since, reason)
-
-
 def _list_upgrades(code: Code, record: Mapping[str, Any]) -> dict[str, str]:
     """Return package → both versions in words, for each library of an object that had another version."""
-    earlier = record["versions"]
+    earlier = record.get("versions", {})
     return {
         package: f"{package} {earlier[package]} (now {version})"
         for package, version in code.identity.versions.items()
@@ -196,9 +184,9 @@ def _list_upgrades(code: Code, record: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _accept(code: Code, upgrades: Mapping[str, str], unchecked: str = "") -> Verdict:
-    if not (upgrades or unchecked):
+    if not upgrades:
         return Verdict()
-    origin = f"the {code.label} was stored with {_join(upgrades.values()) or 'an earlier version of ddjax'}"
+    origin = f"the {code.label} was stored with {_join(upgrades.values())}"
     if unchecked:
         return Verdict(warning=f"{origin}, so ddjax cannot check {unchecked}, and assumes that it is unchanged")
     return Verdict(warning=f"{origin}; its arguments are unchanged, but the new version may compute other numbers")

@@ -8,17 +8,23 @@ from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.experiments.migration.runs import load_stored_config, upgrade_config
 
 
+class NoRunError(InputError):
+    """A folder has no readable record of a run."""
+
+
 def read_config(folder: Path) -> dict[str, Any]:
     """Read and migrate the record of the run in a folder.
 
     Raises:
-      InputError: the folder holds no run, or its record is damaged.
+      InputError: the folder holds no run, its record is damaged, or a later release wrote it.
     """
     try:
         return upgrade_config(load_stored_config(folder))
+    except InputError:
+        raise
     except (ValueError, KeyError, TypeError, AttributeError):
         reason = "it holds a sweep, whose runs are in cells/NAME" if holds_sweep(folder) else f"no readable {CONFIG}"
-        raise InputError(f"{str(folder)!r} holds no run ({reason})") from None
+        raise NoRunError(f"{str(folder)!r} holds no run ({reason})") from None
 
 
 def holds_run(folder: Path) -> bool:

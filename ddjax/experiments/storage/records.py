@@ -23,14 +23,13 @@ from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.experiments.descriptions import privacy
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.formatting.scores import drop_nan, mean_and_worst, score_statistics
-from ddjax.experiments.migration.defaults import record_conventions
 from ddjax.experiments.options.extensions import include_digests
 from ddjax.experiments.options.functions import find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS, enabled_measurements
 from ddjax.experiments.options.objects import object_digests, record_identities
 from ddjax.experiments.options.parameters import list_selected_entries
 from ddjax.experiments.options.resolution import has_own_learning_rate
-from ddjax.experiments.options.settings import Settings, get_conventions
+from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import algorithm_title
 from ddjax.experiments.storage.files import csv_text
 from ddjax.experiments.storage.trace_changes import TRACES
@@ -38,7 +37,7 @@ from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.simulation import Evaluation
-from ddjax.version import REVISION, __version__
+from ddjax.version import FORMAT, REVISION, __version__
 
 _NAMED = 100  # devices whose owners `config.json` names; `devices.csv` names all
 _find_version = functools.cache(version)
@@ -69,7 +68,7 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         **({TRACES: traces} if is_stored and (traces := trace_users_code(experiment)) else {}),
         "data": metadata,
         "revision": REVISION,
-        **record_conventions(get_conventions(settings)),
+        "format": FORMAT,
         **describe_environment(),
     }
 
@@ -163,7 +162,7 @@ def read_prng_options() -> dict[str, Any]:
 
 
 def check_prng_options(stored: Mapping[str, Any], options: Mapping[str, Any]) -> None:
-    """Raise `InputError` if a `stored` run or sweep began with other `options`; releases before 0.10 recorded none."""
+    """Raise `InputError` if a `stored` run or sweep began with other `options`, if it has recorded any."""
     for name, value in stored.get("prng", {}).items():
         if None not in (value, options[name]) and options[name] != value:  # a version of JAX may lack an option
             raise InputError(

@@ -10,20 +10,19 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.fingerprints import Fingerprint
 from ddjax.commands import quote
-from ddjax.data.digests import upgrade_digests
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
 from ddjax.experiments.construction.autotuning import STRATEGIES
+from ddjax.experiments.construction.choco_steps import depends_on_rounds
 from ddjax.experiments.construction.execution import backend_metadata
 from ddjax.experiments.construction.experiment import Experiment, current_input_digest
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.file_names import CONFIG
-from ddjax.experiments.migration.runs import (
-    translate_settings,
-)
+from ddjax.experiments.migration.corrections import Correction, describe_misreading, explain_refusal
+from ddjax.experiments.migration.inputs import list_file_digests
 from ddjax.experiments.options.conditions import PRIVACY
 from ddjax.experiments.options.device_counts import list_formulas
 from ddjax.experiments.options.extensions import include_digests
@@ -31,9 +30,9 @@ from ddjax.experiments.options.fields import Role
 from ddjax.experiments.options.objects import bind_components, list_code, list_included_files, object_digests
 from ddjax.experiments.options.parameters import replace_settings, setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings, get_conventions
+from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.code_changes import check_code, read_record
-from ddjax.experiments.storage.configs import read_config
+from ddjax.experiments.storage.configs import NoRunError, read_config
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
 from ddjax.experiments.storage.records import check_prng_options, read_prng_options
@@ -41,7 +40,7 @@ from ddjax.experiments.storage.trace_changes import TRACES, Record, compare_trac
 from ddjax.registry import BoundSpec, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
 from ddjax.simulation import Evaluation, Snapshot, accounting
-from ddjax.version import __version__
+from ddjax.version import REVISION, __version__
 
 _SCHEDULES = [name for name, field in setting_fields(Settings).items() if field.registry is SCHEDULES]
 
@@ -50,7 +49,7 @@ def saved_config(path: Path) -> dict[str, Any]:
     """Return `read_config` for a run that is to be resumed."""
     try:
         return read_config(path)
-    except InputError:
+    except NoRunError:
         raise InputError(f"output_dir {str(path)!r} holds no run to resume (no readable {CONFIG})") from None
 
 
@@ -112,7 +111,8 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
     }
     if "mixing_product" in values.keys() & config.get("picked", ()):  # it determines the shapes in the checkpoints
         values["mixing_product"] = config["picked"]["mixing_product"]
-    if settings.learning_rate == config.get("picked", {}).get("learning_rate"):
+    default_rate = None if config["flags"]["learning_rate"] else config["picked"].get("learning_rate")
+    if settings.learning_rate == default_rate:
         values["learning_rate"] = 0.0  # a given rate could come with another limit on the distillation weight
     settings = bind_components(replace_settings(settings, values))  # the run may name further components
     stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(settings.values())))
@@ -123,7 +123,7 @@ def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> S
             f"cannot resume: the run was given Python objects ({', '.join(names)}) that are missing or have changed; "
             "pass the same objects to ddjax.train"
         )
-    return translate_settings(settings, config)
+    return dataclasses.replace(settings, resumed_rate=default_rate)
 
 
 def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
@@ -201,6 +201,11 @@ def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: boo
         raise InputError(
             f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, on which the noise of "
             f"--{name} depends"
+        )
+    if depends_on_rounds(settings, saved["rounds"]):
+        raise InputError(
+            f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, on which the default "
+            "--choco_step_size for low rank depends; begin a new run in another --output_dir"
         )
     for name in _SCHEDULES:
         if name in resolve_settings(settings).used and build_schedule(getattr(settings, name)).stretches:
@@ -282,7 +287,7 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
     Raises:
       InputError: the data or the graph have changed since the run began, or this version reads them differently.
     """
-    saved = _read_saved_data(settings, config)
+    saved = _read_saved_data(config)
     metadata = ignore_rounding(metadata, saved)
     for former, path in zip(*map(auxiliary_files, (config["flags"], settings.values())), strict=True):
         if path in metadata["files"] and saved["files"].get(former) != metadata["files"][path]:
@@ -299,14 +304,17 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
             f"{getattr(settings, name)} has the content of {former}, with which the run began"
             for name, former in find_moved_files(settings, config).items()
         )
+    contents = [sorted(data["files"].values()) for data in (saved, metadata)]
+    if config["revision"] < REVISION and contents[0] == contents[1] and not config.get("objects"):
+        correction = describe_misreading(config, changed_reading(saved, metadata))
+        raise InputError(f"cannot resume: {explain_refusal(config, correction)}")
     if metadata["digest"].split(",")[0] != saved["digest"].split(",")[0]:
-        contents = [sorted(data.get("files", {}).values()) for data in (saved, metadata)]
         if settings.dataset in metadata["files"] and contents[0] == contents[1]:
             same_files = "the same files give other inputs, targets, owners or reference examples"
             change = changed_reading(saved, metadata) or same_files
             raise InputError(
-                f"cannot resume: --dataset={settings.dataset} is no longer read as {_format_saved_version(config)} "
-                f"read it, because {change}; begin a new run in another --output_dir"
+                f"cannot resume: --dataset={settings.dataset} is no longer read as when the run began, because "
+                f"{change}; begin a new run in another --output_dir"
             )
         counts = (
             f"{data['examples'].get('reference', '?')} reference and {data['examples'].get('test', '?')} test "
@@ -323,16 +331,13 @@ def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[
     )
 
 
-def _read_saved_data(settings: Settings, config: Mapping[str, Any]) -> dict[str, Any]:
-    saved = dict(config.get("data", {}))
-    if "files" in saved:
-        saved["files"] = upgrade_digests(saved["files"], get_conventions(settings).skips_hidden_files)
-    return saved
+def _read_saved_data(config: Mapping[str, Any]) -> dict[str, Any]:
+    return {**config["data"], "files": list_file_digests(config)}
 
 
 def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
     """Raise `InputError` if the data of a finished run have changed; missing files are not an error."""
-    saved = _read_saved_data(settings, config)
+    saved = _read_saved_data(config)
     try:
         changed = [path for path, digest in file_digests(settings).items() if digest not in saved["files"].values()]
         if "data_dir" in resolve_settings(settings).used and current_input_digest(settings) != saved["digest"]:
@@ -346,14 +351,10 @@ def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
         )
 
 
-def note_changed_messages(experiment: Experiment, snapshot: Snapshot, last: Evaluation) -> str:
-    """Return a warning if this version counts the traffic of a resumed run differently; otherwise an empty string."""
-    total = accounting.count_bytes(
-        snapshot.messages, experiment.simulation.message_bytes, experiment.problem.network
-    ).total
-    if total == last.bytes.total:
-        return ""
-    return (
-        f"this version sends other messages than the one that began the run (see CHANGELOG.md): the "
-        f"{last.bytes.total:,} bytes until round {last.round:,} count as {total:,} from now on"
-    )
+def check_traffic(experiment: Experiment, snapshot: Snapshot, last: Evaluation, config: Mapping[str, Any]) -> None:
+    """Raise `InputError` if this version counts the traffic of a resumed run differently."""
+    message_bytes = experiment.simulation.message_bytes
+    total = accounting.count_bytes(snapshot.messages, message_bytes, experiment.problem.network).total
+    if total != last.bytes.total:
+        text = f"the messages until round {last.round:,} counted as {last.bytes.total:,} bytes instead of {total:,}"
+        raise InputError(f"cannot resume: {explain_refusal(config, Correction(REVISION, text))}")

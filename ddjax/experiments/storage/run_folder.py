@@ -3,7 +3,6 @@
 import contextlib
 import csv
 import datetime
-import functools
 import io
 import json
 import math
@@ -20,8 +19,9 @@ from ddjax.data.patterns import is_pattern, split_pattern
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.file_names import CONFIG
-from ddjax.experiments.migration.corrections import describe_resumed_run
-from ddjax.experiments.migration.runs import find_stored_array, is_optional_array, keep_origin, upgrade_state
+from ddjax.experiments.migration.corrections import explain_refusal, find_corrections
+from ddjax.experiments.migration.origins import name_original
+from ddjax.experiments.migration.runs import upgrade_state
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import layout, records
 from ddjax.experiments.storage.files import (
@@ -35,7 +35,14 @@ from ddjax.experiments.storage.files import (
     write_atomically,
 )
 from ddjax.experiments.storage.mirror import Mirror
-from ddjax.experiments.storage.resuming import check_data, check_files, check_resume, check_resumed_code, saved_config
+from ddjax.experiments.storage.resuming import (
+    check_data,
+    check_files,
+    check_resume,
+    check_resumed_code,
+    check_traffic,
+    saved_config,
+)
 from ddjax.experiments.storage.trace_changes import TRACES, Record
 from ddjax.experiments.trained.storage import Trained, remove_models, save_models
 from ddjax.phrases import format_count
@@ -167,9 +174,17 @@ class RunFolder:
 
         broadcast_from_first_process(check)
 
-    def list_corrections(self) -> list[str]:
-        """Return a warning for each corrected fault that concerns the earlier rounds of a resumed run."""
-        return describe_resumed_run(saved_config(self.path)) if self._settings.resume and self._writes else []
+    def check_corrections(self) -> None:
+        """Refuse to resume a run whose results so far have an error that was corrected since."""
+
+        def check() -> str:
+            config = saved_config(self.path)
+            for correction in find_corrections(config):
+                raise InputError(f"cannot resume: {explain_refusal(config, correction)}")
+            return ""
+
+        if self._settings.resume:
+            broadcast_from_first_process(check)
 
     def _verify_checkpoints(self) -> None:
         """Move the damaged checkpoints aside; Orbax reads some files of the older one too."""
@@ -193,15 +208,17 @@ class RunFolder:
         steps = list_steps(self.checkpoints.directory)
         if not steps:
             return None
-        upgrade = functools.partial(upgrade_state, experiment)
-        is_optional = functools.partial(is_optional_array, experiment)
         try:
-            return self.checkpoints.restore(experiment.simulation, upgrade, find_stored_array, is_optional)
+            snapshot, last = self.checkpoints.restore(experiment.simulation)
         except UnreadableError:
             # Without checksums, the cause may be another, so the only checkpoint stays.
             is_intact = (self.checkpoints.directory / str(steps[-1]) / CHECKSUMS).exists()
             if is_intact or len(steps) == 1 or jax.process_count() > 1:
                 raise
+        else:
+            check_traffic(experiment, snapshot, last, saved_config(self.path))
+            state = upgrade_state(experiment, self.checkpoints.directory / str(steps[-1]), snapshot.state)
+            return snapshot._replace(state=state), last
         self._mirror.require(self.path, self._mirror.list_names(self.path))
         self._set_aside(steps[-1], "it cannot be read")
         self._verify_checkpoints()
@@ -295,10 +312,10 @@ class RunFolder:
         if not self._writes:
             return
         config = records.build_config(experiment)
-        if self._settings.resume:
-            keep_origin(config, saved_config(self.path))
         config["flags"]["output_dir"] = self._mirror.url or self._settings.output_dir
         try:
+            if self._settings.resume and (original := name_original(CONFIG, saved_config(self.path))):
+                write_atomically(self.path / original, (self.path / CONFIG).read_bytes())
             write_atomically(self.path / CONFIG, json.dumps(config, indent=2) + "\n")
             if self._settings.resume:
                 self._remove_results()
@@ -407,7 +424,7 @@ def _round_offsets(path: Path, head: bytes) -> dict[float, int]:
 
     The extra key `math.inf` maps to the offset at which the last complete row ends.
 
-    The map is empty if there is no file: runs of earlier versions have no `devices.csv`. Raise `InputError` if the file
+    The map is empty if there is no file. Raise `InputError` if the file
     is damaged.
     """
     starts: dict[float, int] = {}

@@ -426,7 +426,7 @@ def _explain_missing_models(folder: Path) -> str:
     if (counts := summary.get("models")) is None and "status" in summary:
         return f"{start} a sweep keeps them only with --model_megabytes; repeat it with that flag in a new folder"
     if counts is None:
-        return f"{start} an earlier version of ddjax did not keep them; if the run has a checkpoint, {resume} adds them"
+        return f"{start} the run has kept neither them nor a checkpoint"
     if not counts["trained"]:
         return f"{start} its algorithm has none"
     return f"{start} they need {counts['megabytes']:,} MB; train again with a larger --model_megabytes"

@@ -23,17 +23,18 @@ from ddjax.experiments.construction.pretrained import find_new_places, use_recor
 from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.scores import find_main_metrics
-from ddjax.experiments.migration.corrections import describe_misread_data
-from ddjax.experiments.migration.defaults import read_conventions
+from ddjax.experiments.migration.corrections import describe_errors, find_corrections
+from ddjax.experiments.migration.inputs import recover_metadata
 from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.experiments.options.extensions import INCLUDING, pin_files
 from ddjax.experiments.options.objects import ObjectNames, bind_registered, identify_model
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.experiments.storage import records
-from ddjax.experiments.storage.configs import holds_sweep, read_config
+from ddjax.experiments.storage.configs import NoRunError, holds_sweep, read_config
 from ddjax.experiments.storage.files import align_columns, csv_text, find_newest
 from ddjax.experiments.storage.mirror import download_folder
+from ddjax.experiments.trained.checkpoint_models import read_checkpoint_models
 from ddjax.experiments.trained.code import check_included_files, match_trained_model, warn_of_changed_model
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.own_outputs import tabulate_outputs
@@ -43,7 +44,9 @@ from ddjax.models.packing import Packing
 from ddjax.models.recognition import is_pair
 from ddjax.phrases import format_count
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
+from ddjax.simulation.checkpoint import list_steps
 from ddjax.simulation.runner import evaluate_snapshot
+from ddjax.version import REVISION
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -71,7 +74,6 @@ class TrainedRun:
 
     Attributes:
       path: path of the folder, or of a temporary copy of a folder at a URL; `None` if the run has neither.
-      classes: names of the classes; empty for regression.
 
     Raises:
       InputError: the folder holds no run, or a file in `include` differs from the file that was used in training.
@@ -91,13 +93,12 @@ class TrainedRun:
         self._say, self._contents = say, contents
         try:
             self._config = upgrade_config(contents.config) if contents else read_config(self.path)
-            self._flags = self._config["flags"]
-            self._metadata = self._config["data"]
-        except (InputError, KeyError):
+        except NoRunError:
             is_sweep = self.path is not None and holds_sweep(self.path)
             reason = "it holds a sweep, whose runs are in cells/NAME" if is_sweep else f"no readable {CONFIG}"
             raise InputError(f"{as_url(folder) or str(self.path)!r} holds no run ({reason})") from None
-        self.classes: tuple[str, ...] = tuple(self._metadata["classes"] or ())
+        self._location = folder
+        self._flags = self._config["flags"]
         self._included = bool(include or objects or contents)
         self._places = find_new_places(self._flags["models"], models) if models else {}
         recorded = dict(text.split(":") for text in self._config.get("objects", "").split(",") if text)
@@ -111,11 +112,43 @@ class TrainedRun:
             objects = bound_objects(bind_registered(BoundSpec(names, objects), MODELS))
         compared = objects if self._included and not contents else []
         matches = [match_trained_model(model, self._config) for model in compared]
-        check_included_files(include, matches, self._config, self.path)
+        if include:
+            check_included_files(include, matches, self._config, self.path)
         for model, match in zip(compared, matches, strict=True):
             warn_of_changed_model(model, match, self._config, say)
         objects = [named._replace(identity=identify_model(named.entry)) for named in objects]
         self._spec = BoundSpec(names, objects)  # which can be pickled, unlike its objects
+
+    @functools.cached_property
+    def _metadata(self) -> dict[str, Any]:
+        if not self._config["data"]:
+            self._config["data"] = recover_metadata(self._config, self._download_checkpoints())
+        return self._config["data"]
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """Names of the classes; empty for regression."""
+        return tuple(self._metadata["classes"] or ())
+
+    def _download_checkpoints(self) -> Path:
+        return download_folder(self._location, "checkpoints/.*") if as_url(self._location or "") else self.path
+
+    def _read_checkpoint(self) -> Contents | None:
+        """Return the models in the last checkpoint, if the run has no others, and this version may not continue it."""
+        if self._has_models() or self._config["revision"] == REVISION:
+            return None
+        folder = self._download_checkpoints()
+        if not list_steps(folder / "checkpoints"):
+            return None
+        names = BoundSpec(self._flags["models"], bound_objects(self._spec))
+        round, models = read_checkpoint_models(folder, self._config | {"data": self._metadata}, names)
+        if round < self._flags["rounds"]:
+            self._say(
+                f"these are the models of an unfinished run, after {round:,} of {self._flags['rounds']:,} rounds"
+            )
+        count = sum(len(trained.devices) or 1 for trained in models)
+        rows: Any = self.metrics.to_dict("records")
+        return Contents(self._config, {"models": {"kept": count, "trained": count}}, rows, models) if models else None
 
     def _read_results(self) -> Self:
         """Read the results and the models of a finished run at once, because resuming the run replaces its files."""
@@ -151,7 +184,8 @@ class TrainedRun:
     @functools.cached_property
     def models(self) -> "TrainedModels":
         """Mapping from each device to its trained model; see `TrainedModels`."""
-        recorded = self._included, self._places, bound_objects(self._spec), self._contents
+        contents = self._contents or self._read_checkpoint()
+        recorded = self._included, self._places, bound_objects(self._spec), contents
         return TrainedModels(self.path, self._config, self._read_inputs, *recorded)
 
     def _has_models(self) -> bool:
@@ -326,9 +360,10 @@ class TrainedRun:
             execution.precision_scope(Settings(precision=self._flags["precision"])),
             use_recorded(self._config, self._places),
         ):
-            options = read_options(self._flags)._replace(rules=read_conventions(self._config).reading)
+            options = read_options(self._flags)
             examples = read_new_examples(data, self._metadata, options)
-        for note in (*examples.notes, *describe_misread_data([self._config])):
+        errors = [correction.describe() for correction in find_corrections(self._config)]
+        for note in (*examples.notes, *describe_errors(str(self.path), [errors])):
             self._say(note)
         if shift := self._flags["feature_shift"]:
             self._say(f"new inputs are taken as they are, without --feature_shift={shift} of the run")

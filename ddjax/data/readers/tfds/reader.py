@@ -20,7 +20,6 @@ from ddjax.data.preprocessing.audio_files import decode_audio
 from ddjax.data.preprocessing.images import SMALLER_IMAGES, decode_images
 from ddjax.data.preprocessing.resizing import resize_images
 from ddjax.data.readers.formats import detect_format
-from ddjax.data.readers.tfds import earlier
 from ddjax.data.readers.tfds.decoding import read_features
 from ddjax.data.readers.tfds.keys import Keys, select_keys
 from ddjax.data.readers.tfds.locations import locate_dataset
@@ -58,8 +57,7 @@ class _Source(NamedTuple):
     def has_photos(self) -> bool:
         """Whether the inputs are grey or colour images of 8 bits; others, such as depth maps, stay as they are."""
         feature = self.first_input
-        is_plain = feature.kind == "image" and feature.dtype == "uint8" and feature.shape[-1] in (1, 3, -1)
-        return is_plain and self.options.rules.assembles_tfds
+        return feature.kind == "image" and feature.dtype == "uint8" and feature.shape[-1] in (1, 3, -1)
 
 
 def read_tfds(request: ReadOptions, name: str) -> Dataset:
@@ -78,8 +76,6 @@ def read_tfds(request: ReadOptions, name: str) -> Dataset:
     """
     source = _open_source(request, name)
     dataset = assemble_dataset(_list_splits(source), request)
-    if not request.rules.assembles_tfds:
-        return earlier.restore_dataset(dataset, source.inputs, source.classes)
     channels = source.first_input.shape[-1:]
     if source.has_photos and dataset.x_train.ndim > 1 and channels != (-1,):  # a file may have other channels
         shape = dataset.x_train.shape[1:3] + channels
@@ -108,8 +104,6 @@ def _list_splits(source: _Source) -> Splits:
         roles = {"train": source.split}
     elif source.split:
         roles["train"] = roles.pop(source.split)
-    elif not options.rules.assembles_tfds:
-        roles = earlier.name_splits(roles)
     notes = []
     if not options.new:
         target = f", and the target is {keys.target!r}" if keys.target else ""
@@ -129,7 +123,7 @@ def _read_split(source: _Source, split: str) -> Examples | Table:
     keys = source.keys
     arrays = _read_arrays(source, split, path)
     are_texts = all(feature.kind == "text" for feature in source.inputs.values())
-    if len(keys.inputs) > 1 and not are_texts and source.options.rules.assembles_tfds:
+    if len(keys.inputs) > 1 and not are_texts:
         return _make_table(source, path, arrays)
     notes: tuple[str, ...] = ()
     if keys.target and source.dataset.features[keys.target].kind == "label":
@@ -143,9 +137,6 @@ def _read_split(source: _Source, split: str) -> Examples | Table:
     examples = Examples(path, arrays[keys.inputs[0]], y, owner, "fixed", classes=source.classes, notes=notes)
     if are_texts:
         return examples._replace(x=functools.reduce(lambda a, b: a + " " + b, (arrays[key] for key in keys.inputs)))
-    if len(keys.inputs) > 1:
-        inputs = {key: _stack(path, key, arrays[key]) for key in keys.inputs}
-        return examples._replace(x=earlier.join_columns(inputs, source.inputs))
     return _convert_input(source, examples)
 
 
@@ -166,11 +157,7 @@ def _read_arrays(source: _Source, split: str, path: str) -> dict[str, np.ndarray
             check_memory(path, stored.size, "set --image_size")
         else:
             check_memory(path, stored.size // 2, "choose a smaller configuration or split")
-        shrink = (
-            (lambda files: decode_images(files, path, mode, size, aligns=options.rules.aligns_jpeg)[0])
-            if size
-            else None
-        )
+        shrink = (lambda files: decode_images(files, path, mode, size)[0]) if size else None
         return read_features(stored, dataset.file_format, features, shrink)
 
     return compute_once((read_features, stored, *features, size), read)
