@@ -254,7 +254,9 @@ class ObjectNames:
             "loss_function": self._name_loss,
             "frozen": self._name_frozen,
         }
-        if kind not in namers or (kind in ("algorithm", "consensus") and not callable(value)):
+        if kind not in namers or (
+            kind in ("algorithm", "consensus") and not (callable(value) or isinstance(value, Entry))
+        ):
             return value
         # One object has one name, even if it is both the dataset and the reference dataset.
         key = "" if kind in ("dataset", "reference_dataset", "extra_test") else kind, id(value)
