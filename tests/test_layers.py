@@ -104,7 +104,7 @@ def test_each_layer_imports_only_from_those_before_it():
 
 
 def test_only_the_code_that_opens_folders_knows_earlier_releases():
-    readers = {"api", "figures", "migration", "reports", "storage", "studies", "sweeps", "trained", "training.py"}
+    readers = {"figures", "migration", "reports", "storage", "studies", "sweeps", "trained"}
     for path in files():
         if any(module.startswith("ddjax.experiments.migration") for module in imports(path)):
             assert readers & {*path.relative_to(PACKAGE).parts}, path

@@ -1,4 +1,4 @@
-"""What commit 1de73b06 stored with mixers and compressors as objects, and with rules that gather, continues."""
+"""What commit 1de73b06 stored with mixers and compressors as objects continues."""
 
 import json
 import runpy
@@ -9,7 +9,6 @@ import pytest
 from testlib.released_files import copied, unpacked
 
 import ddjax
-from ddjax.experiments.migration import code_digests
 from ddjax.experiments.options.identity import identify
 
 pytestmark = pytest.mark.usefixtures("sketched")
@@ -28,35 +27,10 @@ def objects():
     return runpy.run_path(str(unpacked(COMMIT) / "objects.py"), run_name="objects")
 
 
-def compare_with_twin(table, name):
-    twin = pd.read_csv(unpacked(COMMIT) / f"undisturbed/{name}.csv")
-    np.testing.assert_allclose(table["loss"], twin["loss"], rtol=1e-3)
-    assert table["bytes_sent_total"].tolist() == twin["bytes_sent_total"].tolist()
-    return twin
-
-
 def test_built_in_mixers_and_compressors_keep_the_hashes_that_name_stored_runs(objects):
-    earlier = code_digests.fingerprint_code, code_digests.fingerprint_configuration, code_digests.fingerprint_contents
-    hashes = {
-        name: [identify(value).digest, *(fingerprint(value) for fingerprint in earlier)]
-        for name, value in objects["LIBRARY"].items()
-    }
-    assert hashes == json.loads((unpacked(COMMIT) / "digests.json").read_text("utf-8"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["mixer_object", "server_object", "tree_object", "compressor_object"])
-def test_an_interrupted_run_continues_with_its_objects(tmp_path, objects, name):
-    folder = copied(COMMIT, f"train/{name}", tmp_path)
-    run = ddjax.train(**SMALL | objects["RUNS"][name], output_dir=folder, resume=True)
-    compare_with_twin(run.metrics, name)
-
-
-@pytest.mark.slow
-def test_a_rule_that_gathers_continues_with_its_parameter(tmp_path):
-    folder = copied(COMMIT, "train/gathers", tmp_path)
-    run = ddjax.train(include="gathers.py", output_dir=folder, resume=True, rounds=40, verbose=False)
-    compare_with_twin(run.metrics, "gathers")
+    stored = json.loads((unpacked(COMMIT) / "digests.json").read_text("utf-8"))
+    hashes = {name: identify(value).digest for name, value in objects["LIBRARY"].items()}
+    assert hashes == {name: digest for name, (digest, *_) in stored.items()}
 
 
 @pytest.mark.slow

@@ -16,8 +16,6 @@ from ddjax.data.new_examples import read_extra_test, read_new_examples, read_ref
 from ddjax.data.patterns import compile_pattern
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.transform import describe_unscaled
-from ddjax.experiments.migration.defaults import read_conventions
-from ddjax.experiments.migration.layouts import is_layout_misread
 
 CLASSES = "ant", "bee", "fly"
 TRAIN, TEST, ALL = range(18), range(18, 24), range(24)
@@ -191,14 +189,11 @@ def test_one_table_has_the_labels_of_all_splits(image, table, header, row):
     assert_examples(load_dataset("d"), TEST)
 
 
-def test_each_table_gets_the_files_of_its_split_but_stored_work_keeps_its_data():
+def test_each_table_gets_the_files_of_its_split():
     for split, numbers in (("train", TRAIN), ("val", TEST)):
         write_images(split + "/{again}.png", numbers)
         write_rows(f"{split}.csv", "file,label", "{again}.png,{c}", numbers)
     assert_examples(load_dataset("d"), TEST)
-    config = {"earlier_defaults": False, "flags": {"dataset": "d"}, "data": {"files": ["d"]}}
-    assert load_dataset("d", rules=read_conventions(config).reading).x_test[:, 0, 0].tolist() == [*range(6)]
-    assert is_layout_misread(config)
 
 
 def test_an_ambiguous_or_missing_file_is_refused():

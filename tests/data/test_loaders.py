@@ -1,7 +1,5 @@
 """Data in memory mean to ddjax what they mean to PyTorch."""
 
-import json
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -11,7 +9,6 @@ from ddjax.data.new_examples import read_new_examples
 from ddjax.data.readers.memory import open_inputs
 from ddjax.experiments import Settings
 from ddjax.experiments.construction import inputs
-from ddjax.experiments.migration.loaders import restore_loaders
 
 torch = pytest.importorskip("torch")
 from torch.nn.utils.rnn import pad_sequence  # noqa: E402
@@ -73,16 +70,6 @@ def test_clients_agree_on_a_batch_size():
     assert Settings(dataset=clients(4, 8), batch_size=5).batch_size == 5
     with pytest.raises(ddjax.InputError, match=r"batch sizes from 4 to 8.*set batch_size"):
         Settings(dataset=clients(4, 8))
-
-
-def test_a_released_run_reads_its_loaders_as_it_began(tmp_path):
-    def resume(dataset):
-        return Settings(**restore_loaders({"dataset": dataset, "output_dir": tmp_path, "resume": True}))
-
-    (tmp_path / "config.json").write_text(json.dumps({"flags": {"batch_size": 16}}), "utf-8")
-    loader = Parity(EXAMPLES, 2, sampler=ROWS, drop_last=True)
-    assert resume(loader).dataset == Settings(dataset=Subset(EXAMPLES, sorted(ROWS))).dataset
-    assert {resume(clients(*sizes)).batch_size for sizes in ((10, 40), (4, 8))} == {16}
 
 
 def archive(**arrays):

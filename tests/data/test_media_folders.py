@@ -8,9 +8,7 @@ import pandas as pd
 import pytest
 import soundfile
 from PIL import Image
-from testlib.released_files import copied, unpacked
 
-import ddjax
 from ddjax import InputError, load_dataset
 from ddjax.backend import host
 from ddjax.data import ReadOptions
@@ -183,22 +181,3 @@ def test_one_refusal_names_all_unusable_columns():
     table = pd.DataFrame(columns | {"y": n % 2})
     with pytest.raises(InputError, match=r"--ignore_columns='id\+empty\+full name\+mixed'"):
         load_dataset(table, target_column="y", ignore_columns="id")
-
-
-def test_a_stored_run_that_learned_its_clients_says_so(tmp_path, monkeypatch):
-    folder = copied("ba6f7c06", "train/clients", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    with pytest.warns(UserWarning, match="predict clients"):
-        now = ddjax.load_run(folder).predict("photos")
-    pd.testing.assert_frame_equal(
-        now, pd.read_csv(unpacked("ba6f7c06") / "predictions/clients.csv"), atol=1e-5, check_dtype=False
-    )
-    with pytest.warns(UserWarning, match="predict clients"):
-        assert ddjax.train(output_dir=folder, resume=True, rounds=30, verbose=False).classes[0] == "client_1"
-
-
-def test_a_stored_run_resizes_jpeg_files_as_in_its_version(tmp_path, monkeypatch):
-    folder = copied("1189b81d", "train/photos", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    then = pd.read_csv(unpacked("1189b81d") / "predictions/photos.csv")
-    pd.testing.assert_frame_equal(ddjax.load_run(folder).predict("photos"), then, atol=1e-5, check_dtype=False)

@@ -8,9 +8,6 @@ import pandas as pd
 import pytest
 
 from ddjax import load_dataset
-from ddjax.data import ReadOptions
-from ddjax.data.load import read_dataset
-from ddjax.data.reading_rules import ReadingRules
 from ddjax.ordering import sort_names
 
 NAMES = [f"client_{n}" for n in range(12)]
@@ -60,11 +57,6 @@ def test_local_test_sets_follow_their_owners():
 
 def test_a_dictionary_of_other_names_keeps_the_order_of_the_user():
     assert load_dataset({"west": CLIENTS["client_0"], "east": CLIENTS["client_1"]}).owners == ("west", "east")
-
-
-def test_stored_work_keeps_the_order_of_texts():
-    options = ReadOptions(target_column="label", owner_key="site", rules=ReadingRules(sorts_owners_by_number=False))
-    assert [*read_dataset(TABLE, options).owners] == sorted(NAMES)
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,7 @@ import pytest
 import ddjax
 from ddjax import InputError, load_dataset
 from ddjax.data import ReadOptions
-from ddjax.data.load import read_dataset
 from ddjax.data.new_examples import read_new_examples, read_reference
-from ddjax.data.reading_rules import ReadingRules
-from ddjax.experiments.migration.corrections import describe_misread_data
 
 SIGNALS = np.random.default_rng(0).normal(size=(10, 12, 3)).round(3)
 PATTERN = "d/{split}/{label}/*"
@@ -123,12 +120,3 @@ def test_files_of_mostly_words_stay_tables_with_a_note():
     data = load_dataset(PATTERN)
     assert data.x_train.shape == (96, 6)
     assert "each row is an example" in "".join(data.notes)
-
-
-def test_stored_work_keeps_its_table_with_a_warning():
-    save(EDITS["minus"])
-    rules = ReadingRules(reads_signals_as_tables=False)
-    assert read_dataset(PATTERN, ReadOptions(rules=rules)).x_train.shape == (96, 3)
-    config = {"flags": {"dataset": PATTERN}, "data": {"files": [PATTERN], "inputs": {"shape": [3]}}}
-    assert "as signals" in "".join(describe_misread_data([config | {"defaults_of": "0.7"}]))
-    assert not describe_misread_data([config | {"defaults_of": "0.8"}])

@@ -12,10 +12,7 @@ import scipy.io
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.experiments import Settings, build
-from ddjax.experiments.migration.defaults import read_conventions
 from ddjax.experiments.options.objects import ObjectNames
-from ddjax.experiments.options.settings import replace_conventions
 from ddjax.networks import build_topology, mixing_matrix
 from ddjax.networks.node_counts import count_nodes
 
@@ -293,16 +290,6 @@ def test_declared_directions_are_kept(source):
     links = built.matrices[0].toarray().T * (1 - np.eye(5))
     assert {*map(tuple, np.argwhere(links).tolist())} == {*ARCS}
     assert "declares directed links" in built.note
-
-
-@pytest.mark.usefixtures("in_folder")
-@pytest.mark.parametrize("head", ["% asym unweighted\n", "% bip unweighted\n"])
-def test_stored_work_keeps_the_graph_that_ignores_a_declaration_and_says_so(head):
-    write("arcs", ARCS, 1, head)
-    settings = Settings(algorithm="dsgd", models="linear", devices=5, topology="graph:arcs")
-    topology = build(replace_conventions(settings, read_conventions({"defaults_of": "0.8"}))).topology
-    np.testing.assert_allclose(topology.matrices[0].toarray(), metropolis(nx.to_numpy_array(nx.Graph(ARCS))))
-    assert "it is ignored that the file is" in topology.note
 
 
 @pytest.mark.usefixtures("in_folder")

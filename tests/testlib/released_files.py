@@ -8,13 +8,15 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+ARCHIVES = Path(__file__).parents[1] / "released"
+
 
 @functools.cache
 def unpacked(commit):
     """The folder with the files of a released commit; a test only reads them there."""
     folder = Path(tempfile.mkdtemp(prefix=f"ddjax-{commit}-"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    with tarfile.open(Path(__file__).parents[1] / "released" / f"{commit}.tar.xz") as archive:
+    with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 
@@ -24,7 +26,7 @@ def copied(commit, name, folder):
     for file in unpacked(commit).glob("*.*"):
         shutil.copy(file, folder)
     for data in unpacked(commit).glob("*/"):
-        if data.name in ("photos", "tfds"):
+        if data.name in ("photos", "clients", "tfds"):
             shutil.copytree(data, folder / data.name, dirs_exist_ok=True)
     return Path(shutil.copytree(unpacked(commit) / name, folder / name))
 

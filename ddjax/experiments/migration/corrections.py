@@ -90,12 +90,14 @@ class Correction(NamedTuple):
       text: what was wrong.
       concerns: function that says whether an earlier run used what was corrected.
       was_kept: whether work that had begun kept the error until 0.12, even in runs that were added to its sweep.
+      changes_bytes: whether the error always changed the traffic. A resumed run then shows whether it has the error.
     """
 
     revision: int
     text: str
     concerns: Callable[[_Run], Any] = bool
     was_kept: bool = False
+    changes_bytes: bool = False
 
     def describe(self) -> str:
         """Name the release with the correction, and what was wrong."""
@@ -226,7 +228,9 @@ def _has_registered_inputs(run: _Run) -> bool:
 def _rounds_predictions_coarsely(run: _Run) -> bool:
     names = "distillation", "server_distillation", "augmented_distillation", "dual_distillation"
     is_coarse = re.fullmatch(r"bits:[1-4]|unbiased_\w+:.*", run["compressor"])
-    return bool(run.algorithm in names and is_coarse and run["mixing"] != "choco")
+    rule = run["consensus"]
+    has_own_tables = rule not in CONSENSUS.own and rule in CONSENSUS and getattr(CONSENSUS[rule], "state", None)
+    return bool(run.algorithm in names and is_coarse and run["mixing"] != "choco" and not has_own_tables)
 
 
 def _corrects_answers_twice(run: _Run) -> bool:
@@ -241,6 +245,21 @@ def _corrects_answers_twice(run: _Run) -> bool:
 def _is_scaled_by_other_source(run: _Run) -> bool:
     scaling = run.data.get("standardized", {}).get("inputs", {}).get("how", "none")
     return run["reference_dataset"] not in ("", "none", "noise") and scaling not in ("none", "columns")
+
+
+def _may_have_copied_compressor(run: _Run) -> bool:
+    """Return whether a user's compressor is unknown, or has a function of ddjax's without its declarations."""
+    record = run.config.get("identities", {}).get(f"compressor {run['compressor']}", {})
+    if "definitions" not in record:
+        return run.has_own("compressor", COMPRESSORS)
+    names = {name.partition(":")[2] for name in record["definitions"] if name.startswith("ddjax.")}
+    return names > {"Compressor"} and names.isdisjoint({"_Unbiased", "_Contractive"})
+
+
+def _rounds_columns(run: _Run) -> bool:
+    has_columns = len(run.inputs.get("shape", [0])) == 1 or "signals" in run.inputs
+    # Before 0.11, only a parameter of the user's could have this name.
+    return bool(run["reference_bits"]) and run.revision >= 11 and has_columns
 
 
 def _may_factor_attention(run: _Run) -> bool:
@@ -486,8 +505,8 @@ _CORRECTIONS = (
     ),
     Correction(
         10,
-        "a device added the error of an unbiased compressor to its own predictions, which cost much accuracy with few "
-        "bits",
+        "if its consensus rule is built in or has no tables, a device added the error of an unbiased compressor to "
+        "its own predictions, which cost much accuracy with few bits",
         _rounds_predictions_coarsely,
     ),
     Correction(
@@ -515,6 +534,7 @@ _CORRECTIONS = (
         11,
         "if its consensus rule sends integers or Booleans, they were counted and compressed as floats",
         lambda run: run["consensus"] not in CONSENSUS.own,
+        changes_bytes=True,
     ),
     Correction(
         11, "--reference_dataset set the scale of the private pixels", _is_scaled_by_other_source, was_kept=True
@@ -529,18 +549,19 @@ _CORRECTIONS = (
     Correction(
         12,
         "if its compressor is a copy of another one, it lost its declarations, such as that it is unbiased",
-        lambda run: run.has_own("compressor", COMPRESSORS),
+        _may_have_copied_compressor,
     ),
     Correction(
         12,
         "if its models have attention, low-rank compression factored it along the wrong axis",
         _may_factor_attention,
         was_kept=True,
+        changes_bytes=True,
     ),
     Correction(
         12,
         "--reference_bits rounded the columns of a table to evenly spaced levels",
-        lambda run: run["reference_bits"] and (len(run.inputs.get("shape", ())) == 1 or "signals" in run.inputs),
+        _rounds_columns,
         was_kept=True,
     ),
     Correction(

@@ -180,7 +180,8 @@ class RunFolder:
         def check() -> str:
             config = saved_config(self.path)
             for correction in find_corrections(config):
-                raise InputError(f"cannot resume: {explain_refusal(config, correction)}")
+                if not correction.changes_bytes:  # for which `restore` compares the traffic
+                    raise InputError(f"cannot resume: {explain_refusal(config, correction)}")
             return ""
 
         if self._settings.resume:

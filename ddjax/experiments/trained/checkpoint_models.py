@@ -15,7 +15,7 @@ from ddjax.models import ACTIVATIONS, MODELS
 from ddjax.simulation.checkpoint import Checkpoints
 
 # The group of devices, which a server lacks, and the keys of a parameter. With a proxy, the model is half of a pair.
-_PARAMETER = re.compile(r"\.state(?:\.devices\[(\d+)\])?\.params(?:\.model)?(\[.*)")
+_PARAMETER = re.compile(r"(?:\.state)+(?:\.devices\[(\d+)\])?\.params(?:\.model)?(\[.*)")
 
 
 def read_checkpoint_models(folder: Path, config: Mapping[str, Any], models: str) -> tuple[int, list[Trained]]:

@@ -143,9 +143,7 @@ class TrainedRun:
         names = BoundSpec(self._flags["models"], bound_objects(self._spec))
         round, models = read_checkpoint_models(folder, self._config | {"data": self._metadata}, names)
         if round < self._flags["rounds"]:
-            self._say(
-                f"these are the models of an unfinished run, after {round:,} of {self._flags['rounds']:,} rounds"
-            )
+            self._say(f"these are the models of an unfinished run, after {round:,} of {self._flags['rounds']:,} rounds")
         count = sum(len(trained.devices) or 1 for trained in models)
         rows: Any = self.metrics.to_dict("records")
         return Contents(self._config, {"models": {"kept": count, "trained": count}}, rows, models) if models else None

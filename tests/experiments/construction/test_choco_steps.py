@@ -4,10 +4,9 @@ import jax
 import numpy as np
 import pytest
 
-from ddjax.experiments import Settings, build
+import ddjax
+from ddjax.experiments import build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.migration.defaults import read_conventions
-from ddjax.experiments.options.settings import replace_conventions
 from ddjax.experiments.overview import describe_experiment
 from ddjax.experiments.storage.records import automatic_settings
 from ddjax.mixing import COMPRESSORS
@@ -49,11 +48,18 @@ def test_a_fine_compressor_gives_plain_gossip_even_on_a_directed_graph():
 
 
 @pytest.mark.parametrize(("algorithm", "compressor", "earlier"), [("beer", "random_k:0.1", 0.2), ("lead", "bits:2", 1)])
-def test_only_stored_work_keeps_a_constant_that_is_too_large_for_its_compressor(algorithm, compressor, earlier):
+def test_a_coarse_compressor_gets_less_than_the_constant_of_the_paper(algorithm, compressor, earlier):
     settings = RUN | {"algorithm": algorithm, "compressor": compressor}
-    stored = replace_conventions(Settings(**settings), read_conventions({"defaults_of": "0.8"}))
-    assert automatic_settings(build(stored))["choco_step_size"] == earlier
     assert find_step(**settings) < 0.7 * earlier
+
+
+@pytest.mark.slow
+def test_a_run_whose_default_step_depends_on_its_rounds_is_not_extended(tmp_path):
+    settings = {"algorithm": "choco", "compressor": "low_rank:1", "models": "mlp_16", "devices": 4, "verbose": False}
+    settings |= {"eval_every": 20, "checkpoint_every": 20, "output_dir": tmp_path}
+    ddjax.train(**settings, rounds=20)
+    with pytest.raises(ddjax.InputError, match="choco_step_size for low rank"):
+        ddjax.train(**settings, rounds=200, resume=True)
 
 
 def test_each_mixer_of_a_run_gets_and_prints_its_own_step():

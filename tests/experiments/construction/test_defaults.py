@@ -1,15 +1,15 @@
 """The default learning rates, and the default length of texts."""
 
+import json
+
 import numpy as np
 import optax
 import pandas as pd
 import pytest
-from testlib.released_files import unpacked
 
 import ddjax
-from ddjax.experiments import Settings, build
+from ddjax.experiments import build
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.migration.defaults import read_run_conventions, record_conventions
 
 SMALL = {"devices": 2, "models": "linear", "algorithm": "local"}
 LABELS = np.arange(200) % 2
@@ -68,12 +68,6 @@ def test_many_classes_ask_for_the_recommended_settings():
     assert not "".join(describe_weaknesses(build(**settings, recommended=True)))
 
 
-def test_a_stored_run_predicts_with_its_own_features():
-    folder = unpacked("ba6f7c06")
-    now = ddjax.load_run(folder / "train/texts").predict(folder / "texts.csv")
-    pd.testing.assert_frame_equal(now, pd.read_csv(folder / "predictions/texts.csv"), atol=1e-5, check_dtype=False)
-
-
 def test_the_rate_of_a_regression_does_not_depend_on_how_its_data_are_divided():
     x = np.random.default_rng(0).normal(size=(4000, 4))
     x[:, 0] = np.exp(2 * x[:, 0])
@@ -102,7 +96,10 @@ def test_a_report_names_different_default_rates():
     assert not ddjax.report(results.query("optimizer == 'adam'")).note
 
 
-def test_a_resumed_run_takes_its_recorded_rate():
-    conventions = read_run_conventions({"earlier_defaults": False, "picked": {"learning_rate": 0.0123}})
-    assert build(Settings(**SMALL, _conventions=conventions)).learning_rate == 0.0123
-    assert record_conventions(conventions) == {"earlier_defaults": False, "defaults_of": "0.6"}
+def test_a_resumed_run_takes_its_recorded_rate(tmp_path):
+    settings = SMALL | {"eval_every": 1, "checkpoint_every": 1, "output_dir": tmp_path, "verbose": False}
+    ddjax.train(**settings, rounds=1)
+    config = json.loads((tmp_path / "config.json").read_text("utf-8"))
+    config["picked"]["learning_rate"] = 0.0123
+    (tmp_path / "config.json").write_text(json.dumps(config), "utf-8")
+    assert ddjax.train(**settings, rounds=2, resume=True).summary["learning_rate"] == 0.0123

@@ -1,6 +1,5 @@
-"""Runs and sweeps of other versions continue with today's code; only what would be misread is translated."""
+"""Runs and sweeps with Python objects continue after an upgrade of Python or of a library."""
 
-import dataclasses
 import importlib.util
 import json
 import re
@@ -14,8 +13,6 @@ from flax import nnx
 from testlib.released_files import remove_checksums
 
 import ddjax
-from ddjax.algorithms import ALGORITHMS
-from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments.options import libraries
 from ddjax.experiments.options.identity import identify
 
@@ -24,11 +21,6 @@ Y = (X[:, 0] > 0).astype(int)
 SMALL = {"dataset": (X, Y), "algorithm": "dsgd", "models": "linear", "devices": 3, "eval_every": 2, "verbose": False}
 train = partial(ddjax.train, **SMALL, checkpoint_every=2)
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs", "sketched")]
-
-
-def rewrite(path, **changes):
-    config = json.loads(path.read_text("utf-8")) | changes
-    path.write_text(json.dumps({name: value for name, value in config.items() if value is not None}), "utf-8")
 
 
 def pretend_another_python(folder):
@@ -141,42 +133,3 @@ def test_after_an_upgrade_of_a_library_a_sweep_continues_with_the_same_arguments
         sweep(descent(0.1))
     monkeypatch.delenv("DDJAX_UNCHANGED")
     assert sweep(descent(0.1)) == names
-
-
-def test_an_optimizer_keeps_its_momentum_when_the_weight_decay_moves_into_the_loss(tmp_path):
-    """With equal devices on a complete graph, the decay has the same effect in the optimizer and in the tracker."""
-    settings = {"algorithm": "gradient_tracking", "optimizer": "momentum", "weight_decay": 0.1, "devices": 1}
-    entry = ALGORITHMS["gradient_tracking"]
-    with ALGORITHMS.lend(dataclasses.replace(entry, traits=entry.traits - {"penalizes"})):
-        train(**settings, rounds=2, output_dir=tmp_path)
-    rewrite(tmp_path / "config.json", revision=1, identities=None)
-    with pytest.warns(UserWarning, match="left out --?weight_decay.*corrected|left out weight_decay") as warned:
-        resumed = train(**settings, rounds=6, output_dir=tmp_path, resume=True)
-    assert sum("earlier version" in str(warning.message) for warning in warned) == 1
-    assert resumed.summary["loss"] == pytest.approx(
-        train(**settings, rounds=6, checkpoint_every=0).summary["loss"], rel=1e-5
-    )
-    assert json.loads((tmp_path / "config.json").read_text("utf-8"))["revision"] == 1
-
-
-def test_the_presets_of_an_algorithm_now_apply_unless_they_would_change_the_data(tmp_path):
-    ALGORITHMS.add(FEDERATED("mine", ddjax.fedavg))
-    train(algorithm="mine", rounds=2, output_dir=tmp_path)
-    rewrite(tmp_path / "config.json", revision=1, identities=None)
-    entry = FEDERATED("mine", ddjax.fedavg, fixed={"learning_rate": 0.5, "partition": "iid"})
-    with ALGORITHMS.lend(entry), pytest.warns(UserWarning, match="presets"):
-        resumed = train(algorithm="mine", rounds=4, output_dir=tmp_path, resume=True)
-    flags = json.loads((tmp_path / "config.json").read_text("utf-8"))["flags"]
-    assert (resumed.summary["learning_rate"], flags["partition"]) == (0.5, "")
-
-
-def test_a_run_keeps_the_examples_that_it_read_from_its_loaders(tmp_path):
-    torch = pytest.importorskip("torch")
-    dataset = torch.utils.data.TensorDataset(torch.tensor(X), torch.tensor(Y))
-    train(dataset=torch.utils.data.DataLoader(dataset, 8), rounds=2, output_dir=tmp_path)  # as 9ea86058 read `loader`
-    rewrite(tmp_path / "config.json", revision=None)
-    config = json.loads((tmp_path / "config.json").read_text("utf-8"))
-    rewrite(tmp_path / "config.json", data=config["data"] | {"legacy_models": False, "legacy_inputs": False})
-    loader = torch.utils.data.DataLoader(dataset, 8, sampler=range(89, -1, -1), drop_last=True)
-    resumed = train(dataset=loader, rounds=4, output_dir=tmp_path, resume=True)
-    assert resumed.summary["loss"] == train(batch_size=8, rounds=4, checkpoint_every=0).summary["loss"]

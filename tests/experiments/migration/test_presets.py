@@ -5,7 +5,7 @@ import json
 
 import pandas as pd
 import pytest
-from testlib.commands import call, sweep
+from testlib.commands import sweep
 from testlib.released_files import copied
 from testlib.tiny_runs import base_settings
 from testlib.variations import find_difference
@@ -40,20 +40,16 @@ def test_the_default_weight_depends_on_augmentation_unless_it_is_given(tmp_path,
     assert results.groupby("augment")["distillation_weight"].max().to_dict() == {"": 10, "crop:1": 6}
 
 
-def test_a_released_run_and_sweep_with_augmentation_keep_their_weight(tmp_path, capsys):
-    run = copied("294d11f4", "train/augmented", tmp_path)
-    assert call(*AUGMENTED.split(), "--resume", "--rounds=30", f"--output_dir={run}") == 0
-    said = "".join(capsys.readouterr())
-    assert "left the reference images as they were" in said
-    assert "the default --distillation_weight" not in said
-    assert read_weight(run) == 10
-
+def test_a_finished_sweep_with_a_corrected_error_keeps_its_weight_and_its_plan(tmp_path, capsys):
     folder = copied("294d11f4", "sweeps/augmented", tmp_path)
-    for done in (1, 2):  # the first call records the weight
-        assert sweep(*AUGMENTED.split(), "--seeds=2", f"--output_dir={folder}") == 0
-        assert f"2 runs; {done} done already" in capsys.readouterr().out
+    plan = (folder / "sweep.json").read_bytes()
+    assert sweep(*AUGMENTED.split(), f"--output_dir={folder}") == 0
+    said = "".join(capsys.readouterr())
+    assert "1 run; 1 done already" in said
+    assert "left the reference images as they were" in said
     assert pd.read_csv(folder / "results.csv")["distillation_weight"].eq(10).all()
-    assert sweep(*AUGMENTED.split(), "--seeds=2", "--distillation_weight=6", f"--output_dir={folder}") == 2
+    assert sweep(*AUGMENTED.split(), "--seeds=2", f"--output_dir={folder}") == 2
+    assert (folder / "sweep.json").read_bytes() == plan
 
 
 @pytest.mark.parametrize("commit", ["9ea86058", "ff833ea3"])

@@ -48,12 +48,13 @@ def test_the_checkpoint_of_a_spread_run_continues(tmp_path, launch):
     compare_with_twin(pd.read_csv(folder / "results.csv"), "spread")
 
 
-def test_a_sweep_of_numbered_owners_keeps_their_places_on_the_graph(tmp_path):
+def test_a_sweep_whose_owners_were_sorted_as_texts_does_not_grow(tmp_path):
     settings = SMALL | {"dataset": "clients.csv", "partition": "natural:client", "topology": "edges:path.edges"}
-    settings |= {"devices": 12, "reference_size": 24, "reference_batch_size": 8, "seeds": 2}
-    with pytest.warns(UserWarning, match="'client_10' is on node 2 of 'edges:path.edges'"):
-        table = ddjax.sweep(**settings, output_dir=copied(COMMIT, "sweeps/owners", tmp_path))
-    compare_with_twin(table, "owners")
+    settings |= {"devices": 12, "reference_size": 24, "reference_batch_size": 8}
+    folder = copied(COMMIT, "sweeps/owners", tmp_path)
+    assert ddjax.sweep(**settings, output_dir=folder)["cell"].nunique() == 1
+    with pytest.raises(ddjax.InputError, match=r"gave other examples.*finish it with ddjax 0\.7\.0"):
+        ddjax.sweep(**settings, seeds=2, output_dir=folder)
 
 
 def test_a_tuned_sweep_with_objects_is_complete(tmp_path):

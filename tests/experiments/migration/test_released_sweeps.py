@@ -1,14 +1,16 @@
-"""Sweeps that released versions stored go on, grow and are reported, with the numbers of those versions."""
+"""Released sweeps are reported, and either grow with the numbers of their versions, or are refused."""
 
 import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import optax
 import pandas as pd
 import pytest
+from testlib.commands import files
 from testlib.commands import sweep as call
-from testlib.released_files import copied, unpacked
+from testlib.released_files import ARCHIVES, copied, unpacked
 
 import ddjax
 from ddjax.reports import curves, read
@@ -21,7 +23,11 @@ SYSTEMS = [*SMALL, "--dataset=iris.csv", "--target_column=species"]
 REGRESSION = [*SMALL, "--dataset=houses.csv", "--target_column=price", "--consensus=tracking"]
 REGRESSION += ["--learning_rate=0.02,1e6"]
 AVERAGED = "server_distillation"  # today's name of what fedmd was in 442a648
-ALGORITHMS = {"442a648": "local,dsgd,distillation,fedmd", "0d0a73a": f"local,dsgd,distillation,fedmd,{AVERAGED}"}
+ALGORITHMS = {"442a648": f"local,dsgd,distillation,{AVERAGED}", "0d0a73a": f"local,dsgd,distillation,fedmd,{AVERAGED}"}
+WITH_LOCAL_TESTS = ["de43cb1", "1987c40", "0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb"]
+WITH_LOCAL_TESTS += ["66b13f7c", "1de73b06", "e8ba0ebf", "1420d709"]
+MARKED = {"294d11f4/augmented", "bc3b1599/own_task", "ba6f7c06/texts", "ba6f7c06/regression", "1189b81d/regression"}
+MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed"}
 
 
 @pytest.fixture(scope="module", params=ALGORITHMS)
@@ -35,51 +41,151 @@ def grown(request, tmp_path_factory):
     return commit, out
 
 
+def assert_equal_to_twin(folder, commit, name):
+    key = ["algorithm", "seed", "round"]
+    tables = folder / "results.csv", unpacked(commit) / f"undisturbed/sweeps/{name}.csv"
+    now, then = (pd.read_csv(path).sort_values(key, kind="stable") for path in tables)
+    assert now["bytes_sent_total"].tolist() == then["bytes_sent_total"].tolist()
+    for column in ("loss", "disagreement"):
+        np.testing.assert_allclose(now[column], then[column], rtol=1e-3, atol=1e-9, err_msg=column)
+    stored = {path.name for path in unpacked(commit).glob(f"sweeps/{name}/cells/*")}
+    assert stored < {*now["cell"]} == {path.name for path in folder.glob("cells/*")}
+
+
+def assert_refused(folder, reason, continue_sweep):
+    """The refusal names the correction and a version, and changes nothing."""
+    before = files(folder)
+    with pytest.raises(ddjax.InputError, match=rf"corrected \(.*{reason}.*finish it with ddjax 0\.\d+\.0"):
+        continue_sweep()
+    assert files(folder) == before
+
+
+def is_marked(*folders):
+    return "has since corrected" in ddjax.report([*folders]).table().attrs["caption"]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "commit",
-    ["0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb", "66b13f7c", "1de73b06", "e8ba0ebf"],
-)
+@pytest.mark.usefixtures("sketched")
+@pytest.mark.parametrize("commit", sorted(path.name.partition(".")[0] for path in ARCHIVES.glob("*[0-9]*.tar.xz")))
+def test_each_sweep_is_reported_with_todays_columns_and_without_a_change(monkeypatch, commit):
+    monkeypatch.chdir(unpacked(commit))
+    for folder in unpacked(commit).glob("sweeps/*"):
+        if folder.name != "study":
+            before = files(folder)
+            names = read.read_results([folder]).names
+            assert {"byzantine", "logit_adjustment", "participation"} <= {*names}
+            assert not {"liars", "prior_adjustment", "client_fraction"} & {*names}
+            assert is_marked(folder) == (f"{commit}/{folder.name}" in MARKED), folder.name
+            assert files(folder) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", WITH_LOCAL_TESTS)
 def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
+    original = (out / "sweep.json").read_bytes()
     monkeypatch.chdir(tmp_path)
-    assert (
-        call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--private_test=0.3", "--seeds=3", f"--output_dir={out}")
-        == 0
-    )
-    columns, then = ["cell", "round", "disagreement"], unpacked(commit) / "undisturbed/sweeps/systems.csv"
-    pd.testing.assert_frame_equal(pd.read_csv(out / "results.csv")[columns], pd.read_csv(then)[columns], rtol=1e-3)
+    flags = *SYSTEMS, "--algorithm=local,dsgd,distillation,fedmd", "--private_test=0.3", f"--output_dir={out}"
+    assert call(*flags, "--seeds=2") == 0  # which writes the translation
+    assert call(*flags, "--seeds=3") == 0
+    assert_equal_to_twin(out, commit, "systems")
+    assert (out / "sweep.format2.json").read_bytes() == original
 
 
 @pytest.mark.slow
-def test_the_second_shard_finishes_a_sweep_that_recorded_no_division(tmp_path, monkeypatch):
-    """Commit 294d11f4 gave the seeds 0 and 2 to the first of two shards, and the seed 1 to the second."""
-    out = copied("294d11f4", "sweeps/unfinished", tmp_path)
+@pytest.mark.parametrize("name", ["protocol", "booleans", "epsilon", "repeated", "classes", "renamed"])
+def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypatch, name):
+    out = copied("1420d709", f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
-    flags = [*SYSTEMS, "--private_test=0.3", "--seeds=3", "--runs_at_once=1", f"--output_dir={out}"]
-    assert call(*flags, "--shard=1/2") == 0
-    assert {*pd.read_csv(out / "results.csv")["seed"]} == {0, 1}
+    command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
+    assert call(*command.replace("client_fraction", "participation").split()[2:], "--seeds=3") == 0
+    assert_equal_to_twin(out, "1420d709", name)
 
 
+KEYWORDS = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 3}
+KEYWORDS |= {"reference_size": 24, "reference_batch_size": 8, "runs_at_once": 1}
+IRIS = {"dataset": "iris.csv", "target_column": "species"}
+HOUSES = {"dataset": "houses.csv", "target_column": "price"}
+RULES = [{"consensus": ["gradient", "neighbors"]}, {"algorithm": "distillation"}, {"mixing": "median"}]
+RULES.append({"algorithm": "choco", "compressor": "sign"})
+TWO_BITS = {"algorithm": [AVERAGED, "distillation", "dsgd"], "compressor": "bits:2"}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("commit", "name", "changes"),
+    ("commit", "name", "changes", "reason"),
     [
-        ("ba6f7c06", "texts", {"dataset": "texts.csv", "input_key": "text", "devices": 2}),
-        ("1189b81d", "regression", {"dataset": "houses.csv", "target_column": "price"}),
-        ("ba6f7c06", "regression", {"dataset": "houses.csv", "target_column": "price"}),
-        ("ba6f7c06", "sgd", {"dataset": "iris.csv", "target_column": "species", "optimizer": optax.sgd(0.5)}),
+        ("ba6f7c06", "texts", {"dataset": "texts.csv", "input_key": "text", "devices": 2}, "cut after 64 tokens"),
+        ("ba6f7c06", "regression", HOUSES, "default learning rate of regression"),
+        ("1189b81d", "regression", HOUSES, "default learning rate of regression"),
+        ("535a9e15", "rules", IRIS | {"grid": RULES, "recommended": True}, "could explode"),
+        ("66b13f7c", "compressed", IRIS | TWO_BITS, "error of an unbiased compressor"),
+        ("e8ba0ebf", "compressed", IRIS | {"algorithm": ["ds_fl", "fedavg"], "compressor": "uint8"}, "did not reach"),
     ],
 )
-def test_a_half_finished_sweep_keeps_its_defaults(tmp_path, monkeypatch, commit, name, changes):
+def test_a_sweep_with_a_corrected_error_does_not_grow(tmp_path, monkeypatch, commit, name, changes, reason):
     out = copied(commit, f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
-    settings = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 3}
-    settings |= {"reference_size": 24, "reference_batch_size": 8, "runs_at_once": 1}
-    now = ddjax.sweep(**settings | changes, output_dir=out)
-    then = pd.read_csv(unpacked(commit) / f"undisturbed/sweeps/{name}.csv")
-    assert now["cell"].tolist() == then["cell"].tolist()
-    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
-    assert json.loads((out / "sweep.json").read_text("utf-8"))["earlier_defaults"] == (commit == "ba6f7c06")
+    assert_refused(out, reason, lambda: ddjax.sweep(**KEYWORDS | changes, output_dir=out))
+
+
+@pytest.mark.slow
+def test_a_checkpoint_with_a_corrected_error_suffices_for_the_refusal(tmp_path, monkeypatch):
+    out = copied("66b13f7c", "sweeps/compressed", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    shutil.rmtree(next(out.glob("cells/*")))
+    assert_refused(out, "unbiased", lambda: ddjax.sweep(**KEYWORDS | IRIS | TWO_BITS, output_dir=out))
+
+
+@pytest.mark.slow
+def test_results_with_an_error_share_no_mean_with_right_ones(tmp_path, monkeypatch):
+    out = copied("66b13f7c", "sweeps/compressed", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    ddjax.sweep(**KEYWORDS | IRIS | TWO_BITS | {"algorithm": AVERAGED}, output_dir="new")
+    found = curves.find_curves(read.read_results([out, "new"]))
+    assert sorted(found.cells.groupby("curve").size()) == [1, 3]
+
+
+def test_a_half_finished_sweep_keeps_its_constant_weight(tmp_path, monkeypatch):
+    out = copied("ba6f7c06", "sweeps/sgd", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    table = ddjax.sweep(**KEYWORDS | IRIS, optimizer=optax.sgd(0.5), output_dir=out)
+    assert_equal_to_twin(out, "ba6f7c06", "sgd")
+    assert table["uniform_start"].all()
+
+
+@pytest.mark.slow
+def test_a_half_finished_sweep_keeps_its_start_its_recommended_rule_and_its_step(tmp_path, monkeypatch):
+    """The runs with the median, which have an error, are deleted; two others begin anew."""
+    out = copied("535a9e15", "sweeps/rules", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    twin = pd.read_csv(unpacked("535a9e15") / "undisturbed/sweeps/rules.csv")
+    deleted = *twin.query("mixing == 'median'")["cell"], "distillation-aec1836121", "distillation-8617188401"
+    for folder in (*(f"cells/{name}" for name in deleted), "unfinished"):
+        shutil.rmtree(out / folder, ignore_errors=True)
+    now = ddjax.sweep(**KEYWORDS | IRIS | {"seeds": 2}, grid=RULES, recommended=True, output_dir=out)
+    now, twin = (table[table["mixing"].fillna("") != "median"] for table in (now, twin))
+    assert now["cell"].tolist() == twin["cell"].tolist()
+    np.testing.assert_allclose(now["disagreement"], twin["disagreement"], rtol=1e-3, atol=1e-9)
+
+
+@pytest.mark.slow
+def test_an_unnamed_folder_is_found_although_its_settings_were_renamed(tmp_path, monkeypatch):
+    copied("1420d709", "sweeps/renamed", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    folder = Path(shutil.move("sweeps", "runs"), "renamed").rename("runs/sweep-01234567")
+    command = json.loads((folder / "sweep.json").read_text("utf-8"))["command"]
+    for _ in range(2):
+        assert call(*command.replace("client_fraction", "participation").split()[2:-1]) == 0
+    assert [path.name for path in Path("runs").iterdir()] == [folder.name]
+
+
+def test_a_table_of_0_12_joins_a_new_one():
+    then = pd.read_csv(unpacked("1420d709") / "undisturbed/sweeps/renamed.csv")
+    names = {"liars": "byzantine", "prior_adjustment": "logit_adjustment", "client_fraction": "participation"}
+    now = then.drop(columns="participation").rename(columns=names)
+    cells = read.read_results([pd.concat([then.query("seed < 2"), now.query("seed == 2")])]).cells
+    assert cells[[*names.values()]].to_numpy().tolist() == [["flip:0.25", "1.0", "0.5"]] * 3
 
 
 def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch):
@@ -92,7 +198,6 @@ def test_an_unfinished_sweep_continues_from_its_checkpoint(tmp_path, monkeypatch
     now = ddjax.sweep(**settings, output_dir=out, callbacks=[rows.append])
     assert {row["seed"] for row in rows if row["round"] == 0} == {2}
     then = pd.read_csv(unpacked("294d11f4") / "undisturbed/sweeps/systems.csv").query("algorithm == 'distillation'")
-    assert now["cell"].tolist() == then["cell"].tolist()
     np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3)
 
 
@@ -151,7 +256,6 @@ def test_the_folder_of_a_sweep_without_a_name_is_found(tmp_path, monkeypatch, ca
     monkeypatch.chdir(tmp_path)
     assert call(*SYSTEMS, f"--algorithm={ALGORITHMS['442a648']}", "--seeds=2") == 0
     said = capsys.readouterr().out
-    assert "fedmd stands for today's server_distillation" in said
     assert "8 runs; 8 done already" in said
     assert [path.name for path in (tmp_path / "runs").iterdir()] == ["sweep-01234567"]
 
@@ -170,49 +274,3 @@ def test_a_cell_that_the_second_release_took_for_its_own_fedmd_is_told_apart(tmp
     assert cells.loc[new, "algorithm"] == AVERAGED
     monkeypatch.chdir(tmp_path)
     assert call(*SYSTEMS, f"--algorithm={ALGORITHMS['0d0a73a']}", "--seeds=2", f"--output_dir={out}") == 0
-
-
-@pytest.mark.slow
-def test_a_half_finished_sweep_keeps_its_start_its_recommended_rule_and_its_step(tmp_path, monkeypatch):
-    out = copied("535a9e15", "sweeps/rules", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    for name in "aec1836121", "8617188401":  # so that a run of `gradient` and one of `tracking` begin anew
-        shutil.rmtree(out / f"cells/distillation-{name}")
-    settings = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 2}
-    settings |= {"dataset": "iris.csv", "target_column": "species", "reference_size": 24, "reference_batch_size": 8}
-    grid = [{"consensus": ["gradient", "neighbors"]}, {"algorithm": "distillation"}, {"mixing": "median"}]
-    grid.append({"algorithm": "choco", "compressor": "sign"})
-    now = ddjax.sweep(**settings, grid=grid, recommended=True, runs_at_once=1, output_dir=out)
-    then = pd.read_csv(unpacked("535a9e15") / "undisturbed/sweeps/rules.csv")
-    assert now["cell"].tolist() == then["cell"].tolist()
-    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
-
-
-@pytest.mark.slow
-def test_a_half_finished_sweep_with_two_bits_is_finished_and_its_parameters_mix_as_before(
-    tmp_path, monkeypatch, capsys
-):
-    out = copied("66b13f7c", "sweeps/compressed", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    flags = ["--seeds=2", "--runs_at_once=1", f"--algorithm={AVERAGED},distillation,dsgd", "--compressor=bits:2"]
-    assert call(*SYSTEMS, *flags, f"--output_dir={out}") == 0
-    assert "added the error of an unbiased compressor" in "".join(capsys.readouterr())
-    now, then = map(pd.read_csv, (out / "results.csv", unpacked("66b13f7c") / "undisturbed/sweeps/compressed.csv"))
-    assert now["cell"].tolist() == then["cell"].tolist()
-    now, then = (table.query("algorithm == 'dsgd'") for table in (now, then))
-    np.testing.assert_allclose(now["disagreement"], then["disagreement"], rtol=1e-3, atol=1e-9)
-
-
-@pytest.mark.slow
-def test_a_shared_compressor_reaches_ds_fl_only_in_a_new_sweep(tmp_path, monkeypatch):
-    out = copied("e8ba0ebf", "sweeps/compressed", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    flags = [*SYSTEMS, "--runs_at_once=1", "--algorithm=ds_fl,fedavg", "--compressor=uint8"]
-    for _ in range(2):  # the second call reads what this version has recorded
-        assert call(*flags, "--seeds=2", f"--output_dir={out}") == 0
-    now, then = map(pd.read_csv, (out / "results.csv", unpacked("e8ba0ebf") / "undisturbed/sweeps/compressed.csv"))
-    columns = ["cell", "bytes_sent_total", "loss"]
-    pd.testing.assert_frame_equal(now[columns], then[columns], rtol=1e-3)
-    assert call(*flags, "--output_dir=new") == 0
-    sent = pd.read_csv("new/results.csv").query("algorithm == 'ds_fl'")["bytes_sent_total"].max()
-    assert sent == 20 * 4 * 2 * (8 * 3 + 8)

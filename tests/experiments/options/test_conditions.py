@@ -13,20 +13,19 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.experiments.migration.corrections import describe_corrections
 from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.sweeps import course, frontier, plan
+from ddjax.sweeps import frontier, plan
 
 pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "eval_every": 2, "verbose": False}
 
 
-def planned(exclude=(), inherited=(), stored=(), **lists):
+def planned(exclude=(), inherited=(), **lists):
     """The algorithm and the listed values of each run of a sweep, and the warnings."""
     said = []
     settings = plan.SweepSettings(exclude=exclude)
-    runs = plan.plan_runs(lists, {}, settings, inherited, warn=said.append, stored=lambda runs: stored)
+    runs = plan.plan_runs(lists, {}, settings, inherited, warn=said.append)
     return [tuple(run.values[name] for name in lists) for run in runs], said
 
 
@@ -54,19 +53,6 @@ def test_an_algorithm_still_runs_under_the_values_that_turn_a_condition_off():
     assert excluded == ([("fedavg", 8)], [])
     with pytest.raises(InputError, match="no runs: scaffold cannot apply --client_epsilon"):
         planned(inherited=["client_epsilon"], algorithm="scaffold", client_epsilon="8")
-
-
-def test_a_stored_run_keeps_only_its_own_algorithm_in_the_sweep():
-    stored = [{"algorithm": "scaffold", "client_epsilon": None}]
-    runs, _ = planned(stored=stored, algorithm="fedavg,scaffold,dsgd", client_epsilon="2,8")
-    assert runs == [("fedavg", 2), ("fedavg", 8), ("scaffold", None)]
-
-
-def test_a_sweep_that_selects_finds_its_stored_trials(tmp_path):
-    (trials := tmp_path / "tuned-trials").mkdir()
-    (trials / "sweep.json").write_text(json.dumps({"cells": {"scaffold-0": {"algorithm": "scaffold"}}}), "utf-8")
-    settings = plan.SweepSettings(output_dir=str(tmp_path / "tuned"), select="accuracy_mean@validation")
-    assert [run["algorithm"] for run in course.read_stored_runs(settings, [])] == ["scaffold"]
 
 
 @pytest.mark.parametrize(
@@ -211,23 +197,6 @@ def test_a_dash_says_whether_a_run_had_no_clock_or_missed_the_target():
     assert table.iloc[:, 0].tolist() == ["–", "5 ± 0", "n/a"]
     assert table.attrs["caption"].endswith("missed the target. n/a means that the runs had no such clock.")
     assert "**" not in ddjax.report(results_of(timed[0], {"algorithm": "fedavg"})).markdown(metric="time")
-
-
-@pytest.mark.parametrize(
-    ("second", "revision", "warned"),
-    [
-        ({"delta": 1e-9, "seed": 1, "learning_rate": 0.3}, 0, True),
-        ({"delta": 1e-9}, 1, False),
-        ({"delta": 1e-9, "devices": 8}, 0, False),  # another program
-        ({"delta": 1e-9, "client_epsilon": 2.0}, 0, False),
-        ({"seed": 1}, 0, False),
-    ],
-)
-def test_only_released_runs_of_one_program_shared_their_noise(second, revision, warned):
-    for name in ("client_epsilon", "epsilon"):
-        first = {"algorithm": "fedavg", name: 8.0, "delta": 0.01}
-        configs = [{"flags": first}, {"flags": first | second} | ({"revision": revision} if revision else {})]
-        assert bool(describe_corrections("sweep", configs)) == (warned and name == "client_epsilon")
 
 
 @pytest.mark.slow

@@ -118,13 +118,6 @@ def test_a_packaged_file_has_the_runs_that_it_had_with_zip(name):
     assert kept == names(stored_presets._read_changes()["ff833ea3"])
 
 
-def test_a_command_that_replaced_a_zipped_list_keeps_its_meaning():
-    request, notes = read_flags("--flagfile=soft_decisions", "--rounds=1,2,3"), []
-    runs = plan_request(stored_presets.restore_presets(request, [], bool, notes.append))
-    assert listed(runs, "algorithm", "rounds") == [("dsgd", 1), ("tree_dsgd", 2), ("dual_distillation", 3)]
-    assert "paired by position" in notes[0]
-
-
 def test_shares_of_models_follow_the_largest_remainder():
     assert parse_models("linear:75%+mlp:12.5%+cnn:0.125", 1024) == [("linear", 768), ("mlp", 128), ("cnn", 128)]
     assert [count for _, count in parse_models("linear:0.5+mlp:0.3+cnn:0.2", 9)] == [4, 3, 2]

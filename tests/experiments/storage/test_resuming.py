@@ -1,17 +1,14 @@
-"""`--resume`: runs of released versions, files at other paths, and folders without a checkpoint."""
+"""`--resume`: files at other paths, and folders without a checkpoint."""
 
-import csv
 import json
 import shutil
 from pathlib import Path
 
-import pandas as pd
 import pytest
 from testlib.commands import FAST, call, files, one_line, rows, settings, summary
 from testlib.released_files import copied, unpacked
 
 from ddjax import load_run
-from ddjax.data.dataset import draw_test_split
 from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.experiments.figures import run_figures
@@ -19,160 +16,10 @@ from ddjax.experiments.options.measurements import MEASUREMENTS, Measurement
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.resuming import check_data
 from ddjax.experiments.storage.run_folder import RunFolder
-from ddjax.version import REVISION
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
-FIRST, SECOND, THIRD, FOURTH = "442a648", "0d0a73a", "de43cb1", "1987c40"  # released commits
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("commit", "name", "twin"),
-    [
-        (FIRST, "tracking_mixed", "tracking_mixed"),
-        (FIRST, "push_sum", "push_sum"),
-        (FIRST, "gossip", "gossip"),
-        (FIRST, "fedavg", "fedavg"),
-        (FIRST, "dynamic_averaging", "dynamic_averaging"),
-        (FIRST, "fedmd", "fedmd"),
-        (FIRST, "regression", "regression"),
-        (SECOND, "tracking_mixed", "tracking_mixed"),
-        (SECOND, "interrupted", "dsgd"),
-        (THIRD, "faults", "faults"),
-        (THIRD, "exchange", "exchange"),
-        (THIRD, "protected", "protected"),
-        (THIRD, "ditto", "ditto"),
-        *(("0fe83f4", name, name) for name in ("clients", "indices", "krum", "dual")),
-        ("ca758137", "distillation", "distillation"),
-        ("bc3b1599", "distillation", "distillation"),
-        *(("ba6f7c06", name, name) for name in ("texts", "regression", "adam", "photos", "tfds_images", "tfds_table")),
-        ("294d11f4", "distillation", "distillation"),
-        *(("1189b81d", name, name) for name in ("distillation", "tree", "photos")),
-        *(("e59ce6fb", name, name) for name in ("distillation", "owners")),
-        *(("535a9e15", name, name) for name in ("distillation", "tracking", "neighbors", "recommended")),
-        *(("535a9e15", name, name) for name in ("asynchronous", "choco", "distillation_choco")),
-        ("66b13f7c", "distillation", "distillation"),
-        ("1de73b06", "distillation", "distillation"),
-        *(("e8ba0ebf", name, name) for name in ("fedmd", "kt_pfl", "fedproto", "fedtgp", "lg_fedavg", "feddf")),
-        *(("e8ba0ebf", name, name) for name in ("choco", "rounded", "views", "powersgd")),
-    ],
-)
-def test_a_stored_run_continues_like_its_undisturbed_twin(tmp_path, monkeypatch, commit, name, twin):
-    """The twin was run by the released version. Up to rounding, because tests compile other programs."""
-    copied(commit, f"train/{name}", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    assert call("--resume", f"--output_dir=train/{name}", "--rounds=40") == 0
-    with (unpacked(commit) / "undisturbed" / f"{twin}.csv").open(encoding="utf-8") as file:
-        whole = list(csv.DictReader(file))
-    resumed = rows(tmp_path / "train" / name)
-    assert [row["round"] for row in resumed] == ["0", "10", "20", "30", "40"]
-    assert None not in resumed[0]
-    assert int(resumed[-1]["bytes_reference"]) >= 0
-    for row, expected in zip(resumed, whole, strict=True):
-        assert row["bytes_sent_total"] == expected["bytes_sent_total"]
-        for column in ("loss", "disagreement"):
-            if expected[column]:
-                assert float(row[column]) == pytest.approx(float(expected[column]), rel=1e-3, abs=1e-6)
-    if commit == THIRD:  # it kept no models
-        run, table = load_run(f"train/{name}"), pd.read_csv("iris.csv")
-        tests = table.iloc[draw_test_split(len(table), 0, "iris.csv")[1]]
-        correct = (run.predict(tests)["class"] == tests["species"]).mean()
-        assert correct == pytest.approx(float(resumed[-1]["ensemble_accuracy"]))
-        assert len(run.models) == (3 if name == "faults" else 4)  # one device lies
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("commit", "name", "fault"),
-    [
-        ("9ea86058", "fedbuff", "under the square root"),
-        ("ff833ea3", "adaptive", "did not adapt its weights"),
-        ("535a9e15", "median", "could explode"),
-    ],
-)
-def test_a_stored_run_continues_without_its_fault_and_says_so(tmp_path, monkeypatch, capsys, commit, name, fault):
-    run = copied(commit, f"train/{name}", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    config = json.loads((shutil.copytree(run, tmp_path / "latest") / "config.json").read_text("utf-8"))
-    (tmp_path / "latest/config.json").write_text(json.dumps(config | {"revision": REVISION}), "utf-8")
-    assert [call("--resume", f"--output_dir={path}", "--rounds=40") for path in (run, "latest")] == [0, 0]
-    (warning,) = [line for line in capsys.readouterr().err.splitlines() if "weak setting" not in line]
-    assert fault in warning
-    assert rows(run) == rows(tmp_path / "latest")
-    resumed, twin = (pd.read_csv(path) for path in (run / "metrics.csv", unpacked(commit) / f"undisturbed/{name}.csv"))
-    assert resumed["loss"][1:3].tolist() == pytest.approx(twin["loss"][1:3].tolist())
-    assert resumed["loss"].iloc[-1] == pytest.approx(twin["loss"].iloc[-1], rel=0.1)
-    assert resumed["bytes_sent_total"].equals(twin["bytes_sent_total"])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["distillation", "sign", "tree", "rates", "flax", "torch", "adapters"])
-def test_a_run_with_stored_models_predicts_and_continues_as_in_its_version(tmp_path, monkeypatch, name):
-    run = copied(FOURTH, f"train/{name}", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    include = [str(file) for file in run.glob("models/*.py")]
-    if name in ("torch", "adapters"):
-        pytest.importorskip("torch")
-    predictions = load_run(run, include).predict("iris.csv").iloc[::10].reset_index(drop=True)
-    then = pd.read_csv(unpacked(FOURTH) / f"predictions/{name}.csv")
-    pd.testing.assert_frame_equal(predictions[then.columns], then, check_dtype=False, atol=1e-5)
-    assert call("--resume", f"--output_dir={run}", "--rounds=40", *(f"--include={file}" for file in include)) == 0
-    columns = ["round", "loss", "disagreement", "bytes_sent_total"]
-    twin = pd.read_csv(unpacked(FOURTH) / f"undisturbed/{name}.csv")
-    pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
-    assert len(load_run(run, include).predict("iris.csv")) == 150
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["two_arrays", "two_arrays_server"])
-def test_a_rule_with_a_table_and_two_compressed_arrays_continues_unchanged(tmp_path, monkeypatch, name):
-    run = copied("66b13f7c", f"train/{name}", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    assert call("--resume", f"--output_dir={run}", "--rounds=40", "--include=two_arrays.py") == 0
-    columns = ["round", "loss", "disagreement", "bytes_sent_total"]
-    twin = pd.read_csv(unpacked("66b13f7c") / f"undisturbed/{name}.csv")
-    pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "file"),
-    [("declared", "declared.py"), ("attention", "attention.py"), ("attention_powersgd", "attention.py")],
-)
-def test_a_run_keeps_the_sizes_of_its_messages(tmp_path, monkeypatch, name, file):
-    run = copied("e8ba0ebf", f"train/{name}", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    assert call("--resume", f"--output_dir={run}", f"--include={file}") == 0
-    columns = ["round", "loss", "bytes_sent_total"]
-    twin = pd.read_csv(unpacked("e8ba0ebf") / f"undisturbed/{name}.csv")
-    pd.testing.assert_frame_equal(pd.read_csv(run / "metrics.csv")[columns], twin[columns], rtol=1e-3, atol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["bits", "server_bits", "server_tracking"])
-def test_a_run_with_few_bits_continues_with_the_new_mixing_and_says_so(tmp_path, monkeypatch, capsys, name):
-    run = copied("66b13f7c", f"train/{name}", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    stored = pd.read_csv(run / "metrics.csv")
-    assert call("--resume", f"--output_dir={run}", "--rounds=40") == 0
-    warnings = "".join(capsys.readouterr())
-    assert "added the error of an unbiased compressor" in warnings
-    assert ("sends other messages" in warnings) == name.startswith("server")  # whose answer has more bits
-    resumed = pd.read_csv(run / "metrics.csv")
-    pd.testing.assert_series_equal(resumed["loss"][: len(stored)], stored["loss"])
-    twin = pd.read_csv(unpacked("66b13f7c") / f"undisturbed/{name}.csv")
-    assert resumed["loss"].iloc[-1] == pytest.approx(twin["loss"].iloc[-1], rel=0.25)
-
-
-@pytest.mark.slow
-def test_a_run_that_compressed_statistics_says_that_its_messages_have_changed(tmp_path, monkeypatch, capsys):
-    run = copied(FOURTH, "train/flax_sign", tmp_path)
-    monkeypatch.chdir(tmp_path)
-    assert call("--resume", f"--output_dir={run}", "--rounds=40", "--include=flax_net.py") == 0
-    messages = 20 * 2 * 4  # of 83 parameters and 16 statistics, with one number for the scale
-    then, now = messages * (4 + 13), messages * (4 + 11 + 16 * 4)
-    assert f"the {then:,} bytes until round 20 count as {now:,} from now on" in capsys.readouterr().out
+FIRST, SECOND = "442a648", "0d0a73a"  # released commits
 
 
 @pytest.mark.slow
