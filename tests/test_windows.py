@@ -23,9 +23,10 @@ import ddjax
 from ddjax.backend import host
 from ddjax.cli import predict
 from ddjax.commands import quote
-from ddjax.data.digests import digest_path, upgrade_digests
+from ddjax.data.digests import digest_path
 from ddjax.errors import explain_long_path
 from ddjax.experiments.figures.network_figure import read_run
+from ddjax.experiments.migration.inputs import list_file_digests
 from ddjax.experiments.storage.files import find_newest, write_atomically
 from ddjax.registry import partition_spec
 from ddjax.text_files import read_text
@@ -148,7 +149,9 @@ def test_a_folder_has_the_digest_that_it_has_always_had_on_linux(tmp_path):
     write_files(tmp_path, "cat/1.txt", "dog/2.txt")
     assert digest_path(tmp_path) == "e761b7d52eb2999f"
     if os.name == "nt":  # where earlier versions had another one
-        assert upgrade_digests({str(tmp_path): "b870bd4713c66710"}, True) == {str(tmp_path): "e761b7d52eb2999f"}
+        config = {"flags": {}, "format": 3, "origin": {"format": 2, "defaults": 10}}
+        config["data"] = {"files": {str(tmp_path): "b870bd4713c66710"}}
+        assert list_file_digests(config) == {str(tmp_path): "e761b7d52eb2999f"}
     write_files(tmp_path, "Zebra/3.txt", "cat-2/4.txt")
     assert digest_path(tmp_path) == "b760551352aceffe"
 

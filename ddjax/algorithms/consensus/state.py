@@ -48,7 +48,7 @@ class State(NamedTuple):
     def with_tables(self, tables: Mapping[str, jax.Array]) -> "State":
         """Return the state with these tables in place of its own."""
         other_tables = dict(tables)
-        fields = {field: other_tables.pop(name, None) for name, field in _FIELD_OF_TABLE.items()}
+        fields: dict[str, Any] = {field: other_tables.pop(name, None) for name, field in _FIELD_OF_TABLE.items()}
         return self._replace(**fields, other_tables=other_tables)
 
     def mark_seen(self, rows: jax.Array | slice, count: int) -> Any:
