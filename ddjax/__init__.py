@@ -57,7 +57,7 @@ from ddjax.algorithms.relaysgd import relaysgd
 from ddjax.algorithms.scaffold import scaffold
 from ddjax.algorithms.student_distillation import student_distillation
 from ddjax.data import load_dataset, make_problem, pool
-from ddjax.errors import DivergedError, InputError
+from ddjax.errors import DivergedError, InputError, TrainingInterrupted
 from ddjax.learning import Group, Population, supervised_learner
 from ddjax.learning.own_loss import Metric
 from ddjax.mixing.adaptive import adaptive
@@ -139,6 +139,7 @@ __all__ = [
     "Simulation",
     "StepInfo",
     "Traffic",
+    "TrainingInterrupted",
     "ad_psgd",
     "adaptive",
     "algorithms",

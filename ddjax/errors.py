@@ -21,6 +21,22 @@ class InputError(ValueError):
     """Invalid input from the user; the message says in one line what is wrong, what was given and what is accepted."""
 
 
+class TrainingInterrupted(KeyboardInterrupt):
+    """Ctrl-C has ended `ddjax.train` or `ddjax.sweep` before it was finished.
+
+    Attributes:
+      result: what the function would return for the work so far: the `TrainedRun` of the last completed round, or the
+        table of a sweep's finished runs.
+    """
+
+    def __init__(self, message: str, result: Any):
+        super().__init__(message)
+        self.result = result
+
+    def __reduce__(self) -> tuple:
+        return type(self), (*self.args, self.result)
+
+
 class DivergedError(FloatingPointError):
     """Divergence of a run: a loss or soft decision is not finite, or a private loss far exceeds its initial value.
 

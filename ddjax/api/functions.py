@@ -20,7 +20,7 @@ from ddjax.cli import signals
 from ddjax.cli.progress import ProgressBar, WaitDisplay
 from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
-from ddjax.errors import InputError, warn_user
+from ddjax.errors import InputError, TrainingInterrupted, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
 from ddjax.experiments.options.fields import Field, Sweep, builtin_fields, stored_name
 from ddjax.experiments.options.parameters import list_shipped_fields
@@ -85,8 +85,7 @@ def train(
     - `topology`: a NetworkX graph, whose nodes in sorted order are the devices.
     - `mixing`: a `Mixer`.
 
-    Files are written only if you set `output_dir`. After an interrupt (Ctrl-C, or the stop button of a notebook), the
-    function warns and returns the results so far.
+    Files are written only if you set `output_dir`.
 
     Args:
       *positional: not accepted; every setting is a keyword.
@@ -101,6 +100,7 @@ def train(
     Raises:
       InputError: a setting, the data or the output folder is unsuitable.
       DivergedError: the training of a device diverged.
+      TrainingInterrupted: Ctrl-C, or the stop button of a notebook, has ended the run; the exception has the results.
 
     Examples:
       >>> run = ddjax.train(algorithm="fedavg", models="linear", devices=4, rounds=20, eval_every=10, verbose=False)
@@ -109,8 +109,6 @@ def train(
     """
     _refuse_positional("train", positional)
     keywords: dict[str, Any] = dict(settings)
-    if not keywords.get("output_dir"):
-        keywords.setdefault("model_megabytes", 2**31 - 1)  # the limit is meant for the disk
     if not isinstance(callbacks, list | tuple) or not all(map(_is_callback, callbacks)):
         raise InputError(f"callbacks takes a list of functions or of ddjax.Callback instances, got {callbacks!r}")
     observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
@@ -136,7 +134,9 @@ def train(
     run.summary["seconds"] = outcome.seconds
     if outcome.status == "interrupted":
         hint = "; resume=True continues it" if outcome.folder else ""
-        warn_user(f"the run was interrupted after round {run.summary['rounds']:,}{hint}")
+        raise TrainingInterrupted(f"the run was interrupted after round {run.summary['rounds']:,}{hint}", run)
+    if number == signal.SIGINT:  # it came too late for this run, but must still end the caller's loop
+        raise TrainingInterrupted("the run was interrupted after it had finished", run)
     return run
 
 
@@ -195,8 +195,7 @@ def sweep(
     its own settings, pass a list of dictionaries as `grid`; each dictionary overrides the other keywords.
 
     Files are written only if you set `output_dir`; repeating the call then resumes the sweep from its checkpoints.
-    After an interrupt, the function returns the finished runs with a warning, or re-raises `KeyboardInterrupt` if no
-    run has begun. Runs that fail or diverge cause a warning, too.
+    Runs that fail or diverge cause a warning.
 
     Args:
       *positional: not accepted; every setting is a keyword.
@@ -214,6 +213,8 @@ def sweep(
 
     Raises:
       InputError: a setting, the data or the output folder is unsuitable, or every run has failed.
+      TrainingInterrupted: Ctrl-C has ended the sweep; the exception has the table of the finished runs. If no run has
+        begun, the exception is a plain `KeyboardInterrupt`.
 
     Examples:
       >>> results = ddjax.sweep(algorithm=["local", "dsgd"], models="linear", devices=4, rounds=10, verbose=False)
@@ -246,6 +247,8 @@ def sweep(
         options: Any = {"is_temporary": not given_folder, "make_callbacks": make_callbacks if callbacks else None}
         with open_sweep(request, _Reporter(verbose), **options) as (request, context):
             folder = Path(request.values["output_dir"]).expanduser()
+            is_permanent = given_folder and not context.mirror.url
+            place = str(folder.resolve()) if is_permanent else ""
             try:
                 run_sweep(request, context)
             except KeyboardInterrupt as interrupt:
@@ -253,15 +256,13 @@ def sweep(
                 has_begun = (folder / "results.parquet").exists() or any(folder.glob("cells/*"))
                 if not (is_ctrl_c and has_begun):
                     raise
-                warn_user("the sweep was interrupted; the table has only the finished runs")
                 results, record = read_interrupted_sweep(folder)
-            else:
-                if not (folder / "results.parquet").exists():  # other shards have trials left
-                    return pd.DataFrame()
-                results = pd.read_parquet(folder / "results.parquet")
-                record = read_record(read_plan(folder))
-            is_permanent = given_folder and not context.mirror.url
-            return attach_record(results, record._replace(folder=str(folder.resolve()) if is_permanent else ""))
+                finished = attach_record(results, record._replace(folder=place))
+                raise TrainingInterrupted("the sweep was interrupted", finished) from None
+            if not (folder / "results.parquet").exists():  # other shards have trials left
+                return pd.DataFrame()
+            results = pd.read_parquet(folder / "results.parquet")
+            return attach_record(results, read_record(read_plan(folder))._replace(folder=place))
 
 
 def _refuse_without_folder(request: GivenSettings) -> None:

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import pickle
 import signal
 import sys
 import warnings
@@ -122,8 +123,9 @@ def test_reports_and_figures_leave_out_interrupted_runs():
             signal.raise_signal(signal.SIGINT)
 
     finished = [ddjax.train(**SMALL, seed=seed) for seed in (0, 1)]
-    with pytest.warns(UserWarning, match="interrupted"):
-        cut = ddjax.train(**SMALL, seed=2, callbacks=[interrupt])
+    with pytest.raises(KeyboardInterrupt, match="interrupted") as raised:
+        ddjax.train(**SMALL, seed=2, callbacks=[interrupt])
+    cut = pickle.loads(pickle.dumps(raised.value)).result
     assert cut.summary["interrupted"]
     mean = np.mean([run.summary["accuracy_mean"] for run in finished])
     with pytest.warns(UserWarning, match="leave out 1 interrupted run"):

@@ -133,15 +133,16 @@ def test_a_callback_logs_every_evaluation_and_can_stop_the_run():
 
 
 @pytest.mark.slow
-def test_an_interrupt_returns_what_was_done_and_resumes():
+def test_an_interrupt_carries_what_was_done_and_resumes():
     class Interrupting(ddjax.Callback):
         def on_progress(self, run):
             if run.progress.round == 1:
                 signal.raise_signal(signal.SIGINT)
 
     handler = signal.getsignal(signal.SIGINT)
-    with pytest.warns(UserWarning, match="interrupted after round 1; resume=True"):
-        run = ddjax.train(**SMALL, callbacks=[Interrupting()], output_dir="run")
+    with pytest.raises(ddjax.TrainingInterrupted, match="interrupted after round 1; resume=True") as raised:
+        ddjax.train(**SMALL, callbacks=[Interrupting()], output_dir="run")
+    run = raised.value.result
     assert signal.getsignal(signal.SIGINT) is handler
     pd.testing.assert_frame_equal(numbers(run), numbers(ddjax.train(**SMALL | {"rounds": 1})))
     assert len(run.models) == 4
