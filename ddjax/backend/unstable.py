@@ -117,6 +117,12 @@ def list_inner_programs(params: Mapping[str, Any]) -> list[Jaxpr]:
     return [open_program(value) for value in values if is_program(value)]
 
 
+def count_scan_constants(equation: JaxprEqn) -> int:
+    """Return how many of the first operands of a `scan` are the same in all iterations."""
+    params = equation.params
+    return params["num_consts"] if "num_consts" in params else len(params["ft_in"].unpack()[0])
+
+
 def walk_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
     """Yield each equation of a jaxpr, followed by those of the jaxprs among its parameters."""
     for equation in program.eqns:

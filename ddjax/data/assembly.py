@@ -192,7 +192,8 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         if not classes:
             notes += (*filter(None, [parsed[target].note]),)
             notes += (*sentinel_notes(f"target {target!r}", values, "remove these rows"),)
-    columns, input_notes = fit_columns(table, parsed, roles, train)
+    # `public.fit_table` later keeps the categories of the public rows, which may be the test rows.
+    columns, input_notes = fit_columns(table, parsed, roles, np.arange(table.rows) if options.is_private else train)
     notes += tuple(input_notes)
     if absent := set(range(len(classes))) - set(np.unique(y[train]).tolist()):
         notes += (
@@ -234,14 +235,16 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         test = test and test._replace(x=x[rows:])
         notes = notes + input_notes
     elif train.kind == "audio":
-        x, x_test, input_notes = equalize_lengths(train.x, x_test, source["sample_rate"])
+        length = _choose_recording_length(path, train, test, options)
+        x, x_test, input_notes = equalize_lengths(train.x, x_test, length, source["sample_rate"])
         train = train._replace(x=x)
         test = test and test._replace(x=x_test)
         notes = notes + input_notes
     elif train.kind == "signals":
         if test:
             check_channels(test.path, test.source.get("channels", ()), train.source["channels"])
-        x, input_notes = fit_signals([*train.x, *(test.x if test else ())], choose_length(train.x))
+        length = _choose_recording_length(path, train, test, options)
+        x, input_notes = fit_signals([*train.x, *(test.x if test else ())], length)
         train = train._replace(x=x[:rows])
         test = test and test._replace(x=x[rows:])
         notes += (
@@ -288,6 +291,21 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     if keeps_inputs and "vocabulary_size" not in source:
         return dataset._replace(source=source)
     return convert_inputs(path, dataset, train.kind, source, options)
+
+
+def _choose_recording_length(path: str, train: Examples, test: Examples | None, options: ReadOptions) -> int:
+    """Return the length to which recordings are cut or padded; with differential privacy, test examples give it."""
+    if not options.is_private or len({*map(len, train.x)}) == 1:
+        return choose_length(train.x)
+    if (test or train).owner is not None or not options.needs_test_set:
+        raise InputError(
+            f"{path}: the recordings differ in length, and differential privacy takes their common length from public "
+            "examples; give a test set that has no owners, or cut all recordings to one length"
+        )
+    if test:
+        return choose_length(test.x)
+    _, test_rows, _, _ = draw_test_rows(len(train.x), path, options, None)
+    return choose_length([train.x[row] for row in test_rows])
 
 
 def _check_examples(path: str, train: Examples, test: Any, options: ReadOptions, keeps_inputs: bool) -> None:

@@ -178,12 +178,14 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
                 if isinstance(examples, Examples):
                     examples = examples._replace(x=_convert_bytes(examples.x, dataset))
                 examples = examples.without_empty_rows() if isinstance(examples, Table) else examples
+                if options.is_private and tabular and isinstance(examples, Table):
+                    fitted = fitted.with_categories_of(examples)
                 x, notes, _, missing = fitted.encode(examples, options)
                 masks = (missing, missing[:0]) if missing is not None and missing.any() else None
                 x = x.astype(dataset.x_train.dtype, copy=False)
                 size = fitted.measure_raw(examples, options)
                 source = {"feature_extractor": {"raw_bytes": size}} if size else {}
-                return unlabeled_dataset(x, columns=dataset.columns, notes=notes, missing=masks, source=source)
+                return unlabeled_dataset(x, columns=fitted.columns, notes=notes, missing=masks, source=source)
     shape = dataset.x_train.shape[1:]
     attributes["image_shape"] = shape if len(shape) > 1 else ()
     reference = load_dataset(spec, **attributes, unlabeled=True)

@@ -35,6 +35,7 @@ from ddjax.data.preprocessing.scaling import Scaling, input_scaling, scaled_targ
 from ddjax.data.preprocessing.tokens import ids_reader
 from ddjax.data.preprocessing.transform import Preprocessing
 from ddjax.data.preprocessing.typical import describe_typical
+from ddjax.data.public import PublicRows, check_shapes, fit_table, select_basis, select_public
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
 from ddjax.data.sparse import MATRIX
@@ -57,7 +58,7 @@ class Prepared(NamedTuple):
 
 
 class NoReferenceError(InputError):
-    """A partition file gives all training examples to devices, so that none is left for the reference set."""
+    """All training examples belong to devices, so that none is left for the reference set."""
 
 
 _DEFAULT_READING = ReadOptions()
@@ -89,6 +90,7 @@ def make_problem(
     audit: bool = False,
     extra_test: Any = None,
     reading: ReadOptions = _DEFAULT_READING,
+    privacy: str = "",
 ) -> Problem:
     """Divide a dataset among the devices of a communication graph.
 
@@ -142,6 +144,8 @@ def make_problem(
         `DataFrame` or a path (see `new_examples.read_extra_test`); `None` for none. This set is not used with
         `evaluate_on="validation"`.
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
+      privacy: what differential privacy will protect: `example`, `client`, or nothing if empty. If it is set, scales,
+        categories and medians come from the reference data, or else from a test set that has no owners.
 
     Raises:
       InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).
@@ -182,6 +186,7 @@ def make_problem(
         audit=audit,
         extra_test=extra_test,
         reading=reading,
+        privacy=privacy,
     )
     for mismatch in metadata["reference"].get("mismatches", ()):
         warn_user(mismatch)
@@ -233,6 +238,10 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         original_rows = np.sort(order[options.validation_examples :])
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples
+    _check_privacy(options, dataset, spare)
+    if options.privacy and options.reference_dataset is not None:
+        dataset, source = fit_table(dataset, options.reference_dataset)
+        options = options._replace(reference_dataset=source)
     options = _with_reference_size(options, dataset, len(order), spare)
     _check_split_options(options, dataset, len(order), min(tests, len(dataset.x_test)))
     _check_given_data(options, dataset)
@@ -271,7 +280,16 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
 
     # 4. Fit the preprocessing. No median, scale or noise may follow from the examples of new devices.
     basis = dataset
-    if options.new_devices:
+    public = None
+    standardize = options.standardize
+    if options.privacy:
+        public_rows = PublicRows(reference_rows, has_test=not (dataset.owners or keeps_all))
+        units = _number_protected_units(len(dataset.x_train), parts, options.privacy)
+        check_shapes(dataset, public_rows, units, options.reading.max_length)
+        dataset, public = fit_table(dataset, select_public(dataset, public_rows, options))
+        basis, standardize = select_basis(dataset, public, options)
+        y_scaling, y_train, y_test = scaled_targets(dataset, basis, standardize)
+    elif options.new_devices:
         dataset = impute_median(dataset, np.setdiff1d(order, new_rows))
         basis, _ = remove_examples(dataset, new_rows)
         y_scaling, y_train, y_test = scaled_targets(dataset, basis, options.standardize)
@@ -283,7 +301,9 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit)
     private, indices, sizes = index_partition(parts)
     typical = _select_typical_inputs(dataset, reference_inputs[:0] if options.external else reference_inputs, private)
-    x_scaling, as_inputs = _fit_inputs(basis, typical, options.standardize)
+    if public is not None:
+        typical = _select_typical_inputs(public, reference_inputs, np.arange(len(public.x_train)))
+    x_scaling, as_inputs = _fit_inputs(basis, typical, standardize)
 
     # 5. Preprocess the examples, and assemble the problem.
     def prepare_rows(x: Any, rows: np.ndarray) -> Any:
@@ -336,7 +356,10 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     if not (dataset.tokens or dataset.source.keys() & {INPUT_FIELDS, MATRIX}):
         sampled = dataset.x_train[order[:999]]
         has_names = bool(dataset.columns) or "names" in dataset.source
-        metadata["typical"] = describe_typical(sampled, x_scaling, has_names)
+        if not options.privacy:
+            metadata["typical"] = describe_typical(sampled, x_scaling, has_names)
+        elif public is not None:
+            metadata["typical"] = describe_typical(public.x_train[:999], x_scaling, has_names)
     copied = None if options.reference_dataset is None else unlabeled
     notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, sampled, copied)]
     notes += (*file_notes, *lost_notes)
@@ -350,9 +373,35 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         metadata["examples"]["extra_test"] = len(x_extra)
         notes += extra_notes
     metadata["notes"] = notes
-    if owners:
+    # The name of a device's only owner is public, but a list of its owners would tell who has examples there.
+    if owners and not (options.privacy and owners["count"] > network.devices):
         metadata["owners"] = owners
     return Prepared(problem, metadata)
+
+
+def _check_privacy(options: SplitOptions, dataset: Dataset, unlisted: int) -> None:
+    """Refuse a reference set that would publish what differential privacy protects; no device needs `unlisted` rows."""
+    if options.privacy not in ("", "example", "client"):
+        raise InputError(f"privacy must be example, client or empty, got {options.privacy!r}")
+    if not options.privacy:
+        return
+    remedy = "give public examples as --reference_dataset"
+    if options.reference_source == "noise":
+        raise InputError(f"a reference set of noise copies statistics that differential privacy protects; {remedy}")
+    are_owned = dataset.owners or options.evaluate_on == "training"
+    takes_listed = index_file(options.partition) and options.reference_size > unlisted
+    if not options.external and (are_owned or takes_listed):
+        raise NoReferenceError(
+            f"the reference set is public, so with differential privacy it cannot take the devices' examples; {remedy}"
+        )
+
+
+def _number_protected_units(examples: int, parts: Sequence[np.ndarray], privacy: str) -> np.ndarray:
+    """Return `[M]` numbers that are equal for the training examples that differential privacy protects together."""
+    units = np.arange(examples)
+    for part in parts if privacy == "client" else ():
+        units[part] = part[:1]
+    return units
 
 
 def _shuffle_examples(

@@ -51,6 +51,7 @@ class ReadOptions(NamedTuple):
       opens_files: whether a column with the names of local files stands for these files.
       has_plain_rows: whether rows of LEAF stay numbers or texts, even if they look like images or characters.
       file_medium: `texts` or `signals`, if each training example was such a text file; otherwise empty.
+      is_private: whether the run has differential privacy, so that no training example may determine a length.
       ignore_channels: names of columns in files of signals that are not inputs; it follows from `ignore_columns`.
     """
 
@@ -85,6 +86,7 @@ class ReadOptions(NamedTuple):
     has_plain_rows: bool = False
     file_medium: str = ""
     ignore_channels: str = ""
+    is_private: bool = False
 
     @property
     def image_sides(self) -> tuple[int, ...]:

@@ -1,16 +1,19 @@
 """Callbacks that record a run: its folder, its checkpoints, its wall time, and its events for TensorBoard."""
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
 import jax
 
+from ddjax.experiments.file_names import DATA_DIGESTS
 from ddjax.experiments.formatting.scores import drop_nan
 from ddjax.experiments.runner import Callback, RowWriter, RunState
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import csv_text, write_atomically
 from ddjax.experiments.storage.partition_table import partition_rows
+from ddjax.experiments.storage.publishing import record_data_digests
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.experiments.trained.storage import collect_models, select_models
@@ -27,6 +30,8 @@ class FolderWriter(RowWriter):
     def on_start(self, run: RunState) -> None:
         """Write `config.json` and `partition.csv`."""
         self._folder.create(run.experiment, run.evaluation.round if run.evaluation else 0)
+        if (digests := record_data_digests(run.experiment)) and jax.process_index() == 0:
+            write_atomically(self._folder.path / DATA_DIGESTS, json.dumps(digests, indent=2) + "\n")
         self._folder.add_partition(partition_rows(run.experiment))
         self._folder.upload()
 
@@ -86,7 +91,10 @@ class Checkpointer(Callback):
         round = int(run.snapshot.state.round)
         settings = run.experiment.settings
         every = settings.checkpoint_every
-        if (0 < every <= round and round % every == 0) or (self._was_paused and round == settings.rounds):
+        # Repeating the last rounds with new secret noise would give a second model, and spend ε again.
+        is_unrepeatable = run.experiment.secret is not None and self._folder.checkpoints.latest() is not None
+        saves_end = self._was_paused or is_unrepeatable
+        if (0 < every <= round and round % every == 0) or (saves_end and round == settings.rounds):
             self._save(run)
 
     def on_interrupt(self, run: RunState) -> None:

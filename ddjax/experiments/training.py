@@ -46,16 +46,18 @@ from ddjax.experiments.runner import (
 )
 from ddjax.experiments.stopwatch import Clock
 from ddjax.experiments.storage.mirror import Mirror, open_mirror
+from ddjax.experiments.storage.records import SECRET_NOISE
 from ddjax.experiments.storage.resuming import (
     recorded_models,
     recorded_strategies,
     restore_device_count,
     restore_saved_settings,
+    saved_config,
 )
 from ddjax.experiments.storage.run_folder import RunFolder
 from ddjax.experiments.storage.scalars import Scalars, check_tensorboard
 from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
-from ddjax.experiments.trained.storage import select_models
+from ddjax.experiments.trained.storage import check_disk_space, select_models
 
 # The phase `compiling` includes building the programs, autotuning and, unless the run is resumed, the first
 # evaluation; `evaluating` includes writing rows and checkpoints.
@@ -225,6 +227,11 @@ def _train(
     if jax.process_count() > 1:  # a single process is ended by the signal itself
         tuning = tuning._replace(interrupted=caller.interrupted)
     experiment = build_experiment(settings, mesh, entering=clock.enter, tuning_options=tuning)
+    is_seeded = (
+        SECRET_NOISE not in saved_config(folder.path) if folder and settings.resume else "seed" in request.present
+    )
+    if not is_seeded:
+        experiment = experiment.with_secret_noise()
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
     if folder:
         folder.check_code(partial(trace_users_code, experiment))
@@ -241,7 +248,10 @@ def _train(
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
     lines = [*describe_experiment(experiment, request.present), f"  memory     {memory}"]
     lines += [f"  note       {note}" for note in notes if note]
-    if len((selection := select_models(experiment)).devices) < selection.trained:
+    selection = select_models(experiment)
+    if folder:
+        check_disk_space(folder.path, selection)
+    if len(selection.devices) < selection.trained:
         lines.append(f"  models     the run keeps {selection}")
     if settings.resume:
         reason = "" if resume else ", because the run had no checkpoint"

@@ -46,7 +46,7 @@ def calibrate_dp_noise(
     Args:
       problem: the problem.
       population: the devices, which must use `local_steps` instead of `local_epochs`.
-      rounds: number of rounds of the run. In each round, a device takes `local_steps` steps.
+      rounds: number of times that a device trains in the whole run, with `local_steps` steps each time.
       epsilon: `ε` in (0, 100].
       delta: `δ`, which must be below `1 / n` for the device with the most examples.
       clipping_norm: `C > 0`.

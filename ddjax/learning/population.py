@@ -26,6 +26,7 @@ from ddjax.learning.draws import make_minibatch_sampler, take_steps
 from ddjax.learning.group import Group
 from ddjax.learning.optimizers import set_schedule_count
 from ddjax.learning.prediction import GroupModels, predict_groups
+from ddjax.learning.private_steps import mark_private_steps
 from ddjax.learning.tasks import check_targets, infer_task
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import fill_missing
@@ -372,7 +373,11 @@ class Population:
             parts, x, y = trainer.draw_and_gather_examples(group, key, parts, x, y)
         shared = _SharedInputs(key, common_round, x, y, reference)
         group = group._replace(chunk=find_training_chunk(self, group))
-        return group.map(trainer.train, shared, stacked, parts)
+        trained, phase = group.map(trainer.train, shared, stacked, parts)
+        if group.learner.protected:
+            is_range = isinstance(ids, slice) and ids.step is None
+            mark_private_steps(key, phase.loss, trainer.most_steps, range(self.size)[ids if is_range else slice(None)])
+        return trained, phase
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
         """Compute the soft decisions of every device on the same inputs, `[B, …] → [N, B, K]`."""
@@ -546,6 +551,8 @@ class _DeviceTrainer(NamedTuple):
         corrected = self._correct_gradient(key, gradient, device.params, part.correction)
 
         def gradient_at(params: PyTree) -> PyTree:
+            if learner.protected:
+                raise InputError("the privacy guarantee epsilon does not cover a second gradient on one minibatch")
             checkpoint_name(info.loss, FURTHER_GRADIENT)
             return learner.gradient(key, params, batch, *public, **options)[0]
 

@@ -155,7 +155,7 @@ class StudyJob(NamedTuple):
         if not np.isfinite(values["objective"][-1]):
             summary = {"status": "diverged", "reason": f"the error grew too large with {text}"}
             text = f"diverged with {text}"
-        config = records.build_config(experiment)
+        config = records.build_full_config(experiment)
         config["flags"] |= {name: numbers[name] for name in find_ranges(run, self.study)}
         texts = {
             CONFIG: json.dumps(config, indent=2),

@@ -343,7 +343,7 @@ class _Training:
         last = state.evaluation
         compiling = state.progress.seconds_compile
         texts: dict[str, str | bytes] = {
-            CONFIG: json.dumps(records.build_config(experiment), indent=2) + "\n",
+            CONFIG: json.dumps(records.build_full_config(experiment), indent=2) + "\n",
             "metrics.csv": csv_text(align_columns(state.rows)),
             "devices.csv": csv_text(records.device_rows(experiment, last)),
         }

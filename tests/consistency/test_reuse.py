@@ -55,6 +55,6 @@ def test_a_sweep_over_delta_gives_each_run_its_own_noise(tmp_path):
     pytest.importorskip("dp_accounting")
     keywords = base_settings("fedavg", client_epsilon=8.0, verbose=False)
     results = ddjax.sweep(**keywords, delta=[1e-2, 1e-9], output_dir=tmp_path / "sweep")
-    alone = ddjax.train(**keywords, delta=1e-9).metrics
+    alone = ddjax.train(**keywords, delta=1e-9, seed=0).metrics
     second = results[results["delta"] == 1e-9].reset_index()
     pd.testing.assert_series_equal(second["loss"], alone["loss"], rtol=1e-6)

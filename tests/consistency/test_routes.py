@@ -48,7 +48,7 @@ def test_all_routes_agree_also_where_a_given_value_is_the_default(algorithm, mon
         request = read_keywords(keywords, sweeping=True)
         (run,) = plan_from_command_line(request, request.take(SweepSettings))
         expected = run.settings.values()
-        del expected["include"], expected["model_megabytes"]  # a run without a folder keeps all its models
+        del expected["include"]
         for route in routes:
             with pytest.raises(Completed) as stopped:
                 route(**keywords)

@@ -218,7 +218,7 @@ def try_build(keywords, like=None):
     if keywords.get("epsilon") or keywords.get("client_epsilon") or keywords.get("audit"):
         pytest.importorskip("dp_accounting")
     try:
-        return build(like=like and like.simulation, **keywords)
+        return build(like=like and like.simulation, **{"seed": 0} | keywords)  # so that no noise is secret
     except InputError as error:
         check_refusal(keywords["algorithm"], error)
         return None

@@ -32,6 +32,7 @@ class SplitOptions(NamedTuple):
     audit: bool = False
     extra_test: Any = None
     reading: ReadOptions = ReadOptions()
+    privacy: str = ""
 
     @property
     def external(self) -> bool:

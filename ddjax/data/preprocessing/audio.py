@@ -144,13 +144,12 @@ def choose_length(recordings: Sequence[np.ndarray]) -> int:
 
 
 def equalize_lengths(
-    train: Sequence[np.ndarray], test: Sequence[np.ndarray], sample_rate: int
+    train: Sequence[np.ndarray], test: Sequence[np.ndarray], length: int, sample_rate: int
 ) -> tuple[np.ndarray, np.ndarray, tuple[str, ...]]:
-    """Cut or pad all audio clips to the 95th percentile of the lengths of the training clips.
+    """Cut or pad all audio clips to `length` samples.
 
     Return the training clips, the test clips, and a message for the user if any training clips were cut.
     """
-    length = choose_length(train)
     notes: tuple[str, ...] = ()
     if long_clips := sum(len(clip) > length for clip in train):
         notes = (f"{long_clips:,} of {len(train):,} clips are longer than {length / sample_rate:.2f} s and are cut",)

@@ -1,5 +1,6 @@
 """Preprocessing of new examples in the same way as the training examples. No example is ever dropped."""
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -32,7 +33,7 @@ from ddjax.data.tabular.encoding import encode_columns, list_input_names
 from ddjax.data.tabular.rearranging import join_texts
 from ddjax.data.tabular.roles import assign_roles
 from ddjax.data.tabular.table import Table, make_table, match_ignoring_case, name_by_position
-from ddjax.data.texts import decode_utf8
+from ddjax.data.texts import decode_utf8, no_text
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
 from ddjax.phrases import format_count
@@ -239,6 +240,18 @@ class Preprocessing(NamedTuple):
             )
         table.check_columns(spelled.values())
         return tuple(spelled.values())
+
+    def with_categories_of(self, table: Table) -> "Preprocessing":
+        """Replace the categories of each column by those that occur in `table`."""
+        table = self._restore_positions(table)
+        columns = []
+        for column in self.columns:
+            if column.categories:
+                (name,) = self._find_columns(table, [column.name])
+                texts = table.texts(name)
+                column = column._replace(categories=tuple(sorted({*itertools.compress(texts, ~no_text(texts))})))
+            columns.append(column)
+        return self._replace(columns=tuple(columns))
 
     def _encode_columns(self, table: Table, options: ReadOptions) -> Encoded:
         columns = [column for column in self.columns if column.kind != "ignored"]

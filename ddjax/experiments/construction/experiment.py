@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import functools
+import secrets
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
@@ -13,7 +14,10 @@ import numpy as np
 from ddjax import data
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding, strategies
+from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import is_sharing
+from ddjax.backend.processes import broadcast_from_first_process
+from ddjax.backend.unstable import open_program
 from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import (
@@ -58,6 +62,7 @@ from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.experiments.options.settings import ObjectiveSettings, Settings, list_given_names
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
+from ddjax.learning.private_steps import count_private_steps
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
 from ddjax.models.build import Constructor
@@ -92,6 +97,9 @@ class Experiment(NamedTuple):
       tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
       customization: the user's own loss, metrics and frozen parameters, as the learners have them.
       default_rate: how the learning rate was chosen; `None` if the user gave it.
+      private_steps: number of DP-SGD steps of a device in the whole run, for which the noise is calibrated.
+      secret: 64 random bits that replace the seed in training, so that nobody can compute the noise of differential
+        privacy; `None` if training follows the seed. They are never stored.
       tracer: source of the fingerprints by which stored work recognizes the user's code.
     """
 
@@ -109,6 +117,21 @@ class Experiment(NamedTuple):
     customization: Customization = Customization()
     default_rate: DefaultRate | None = None
     tracer: CodeTracer | None = None
+    private_steps: int = 0
+    secret: int | None = None
+
+    def with_secret_noise(self) -> "Experiment":
+        """Return the experiment with a new `secret`, if it has differential privacy; all processes must call this."""
+        if not inputs.privacy_level(self.settings):
+            return self
+        secret = broadcast_from_first_process(lambda: str(secrets.randbits(64)), self.simulation.mesh)
+        return self._replace(secret=int(secret))
+
+    def _make_key(self) -> jax.Array:
+        if self.secret is None:
+            return jax.random.key(self.settings.seed)
+        high, low = np.uint32(divmod(self.secret, 2**32))  # `jax.random.key` would keep only 32 bits
+        return jax.random.fold_in(jax.random.key(high), low)
 
     def run(self) -> list[Evaluation]:
         """Run all rounds and return the evaluations, the first of which precedes round 1.
@@ -133,7 +156,7 @@ class Experiment(NamedTuple):
         settings = self.settings
         steps = iterate(
             self.simulation,
-            key=jax.random.key(settings.seed),
+            key=self._make_key(),
             rounds=settings.rounds,
             eval_every=settings.eval_every,
             resume=resume,
@@ -211,7 +234,8 @@ def build(
             "polyak_limit=1 for the default of ddjax.train, or give a distillation_weight",
             stacklevel=2,
         )
-    return build_experiment(settings, mesh, like, entering, tuning_options=tuning_options)
+    experiment = build_experiment(settings, mesh, like, entering, tuning_options=tuning_options)
+    return experiment if keeps_weight or "seed" in present else experiment.with_secret_noise()
 
 
 def build_experiment(
@@ -277,7 +301,7 @@ def _build_resolved(
     assembler, default_rate = assembler.choose_defaults(resolved, topology, problem, training_inputs)
     assembler = assembler.fit_mesh(resolved, problem)
     if settings.epsilon:
-        problem = assembler.calibrate_noise(resolved, problem)
+        assembler, problem = assembler.calibrate_noise(resolved, topology, problem)
     experiment = assembler.assemble(resolved, topology, problem, None)
     assembler.examine(experiment)
     if not settings.autotune:
@@ -315,6 +339,7 @@ class _Assembler(NamedTuple):
     profiles: Any
     mesh: jax.sharding.Mesh
     like: Simulation | None
+    private_steps: int = 0
 
     def _build_population(self, resolved: ResolvedSettings) -> Population:
         arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
@@ -360,17 +385,23 @@ class _Assembler(NamedTuple):
         build_population = functools.partial(self._build_population, resolved)
         return self._replace(mesh=meshes.fit_mesh_to_work(self.mesh, resolved, problem, build_population))
 
-    def calibrate_noise(self, resolved: ResolvedSettings, problem: Problem) -> Problem:
-        """Return the problem with the parameters of DP-SGD."""
+    def calibrate_noise(
+        self, resolved: ResolvedSettings, topology: Topology, problem: Problem
+    ) -> tuple["_Assembler", Problem]:
+        """Return an assembler that knows the number of DP-SGD steps, and the problem with the noise for them."""
         settings = resolved.settings
-        return calibrate_dp_noise(
+        calibrate = functools.partial(
+            calibrate_dp_noise,
             problem,
-            self._build_population(resolved),
-            rounds=settings.rounds,
+            dataclasses.replace(self._build_population(resolved), local_steps=1),
             epsilon=settings.epsilon,
             delta=settings.delta,
             clipping_norm=settings.clipping_norm,
         )
+        steps = settings.rounds * settings.local_steps
+        if _runs_users_code(settings):
+            steps = trace_private_steps(self.assemble(resolved, topology, calibrate(rounds=steps), None))
+        return self._replace(private_steps=steps), calibrate(rounds=steps)
 
     def assemble(
         self, resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
@@ -396,6 +427,7 @@ class _Assembler(NamedTuple):
             self.facts,
             resolved,
             customization=self.groups[0].customization,
+            private_steps=self.private_steps,
             tracer=CodeTracer(
                 resolved.settings, self.shapes, self.facts["outputs"], self.groups, list_batch_sizes(resolved, problem)
             ),
@@ -573,6 +605,16 @@ def _match_and_freeze_weights(
         if name in loaded:
             loaded[name] = {key: array for key, array in loaded[name].items() if key not in parameters.arrays}
     return _customize_groups(groups, frozen=tuple(frozen.items()))
+
+
+def trace_private_steps(experiment: Experiment) -> int:
+    """Count the DP-SGD steps of a device in a whole run, from the traces of the algorithm's `init` and `round`."""
+    simulation = experiment.simulation
+    devices = experiment.population.size
+    with jax.set_mesh(simulation.mesh):
+        start = jax.make_jaxpr(experiment.algorithm.init)(abstract_key(), simulation.problem)
+    in_rounds = count_private_steps(open_program(simulation.traced), devices, experiment.resolved.settings.rounds)
+    return count_private_steps(open_program(start), devices, 1) + in_rounds
 
 
 def trace_users_code(experiment: Experiment) -> dict[str, Any]:

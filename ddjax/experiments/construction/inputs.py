@@ -22,7 +22,7 @@ from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
 from ddjax.data.preprocessing.pretrained import list_encoders, raw_examples
 from ddjax.data.preprocessing.scaling import choose_input_scaling
-from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers
+from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers, build_vocabulary
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.data.rounding import round_reference
@@ -258,6 +258,7 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     attributes |= {"owner_key": data.owner_key(settings.partition), "streamed": True}
     for name in list_further_data_settings(settings).difference(data.find_dataset(settings.dataset).names, ["task"]):
         attributes.pop(name, None)
+    attributes["is_private"] = bool(privacy_level(settings))
     attributes["needs_test_set"] = settings.evaluate_on != "training"
     attributes |= {"whole_texts": _reads_whole_texts(settings)}
     if sizes := _list_trained_image_sizes(settings):
@@ -270,7 +271,7 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
         attributes |= _read_for_own_loss(settings)
     options = data.ReadOptions(**attributes)
     dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
-    key = _adapt_dataset, Identity(dataset), _identify_models(settings)
+    key = _adapt_dataset, Identity(dataset), _identify_models(settings), options.is_private
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
 
 
@@ -288,7 +289,7 @@ def _list_trained_image_sizes(settings: Settings) -> list[int]:
 
 def _reads_whole_texts(settings: Settings) -> bool:
     names = _model_names(settings)
-    if any(map(is_pretrained, names)):
+    if any(map(is_pretrained, names)) or privacy_level(settings):
         return False
     return all(MODELS[name].bag_of_words for name in names)
 
@@ -336,7 +337,35 @@ def _adapt_dataset(settings: Settings, dataset: data.Dataset) -> data.Dataset:
         )
     if settings.max_length:
         dataset = _cut_token_ids(settings, dataset)
-    return _adapt_to_pretrained(settings, dataset, settings.dataset)._replace(raw=None)  # large, and of no further use
+    dataset = _adapt_to_pretrained(settings, dataset, settings.dataset)
+    if dataset.tokens and privacy_level(settings):
+        dataset = _hide_texts(settings, dataset)
+    return dataset._replace(raw=None)  # large, and of no further use
+
+
+def privacy_level(settings: Settings) -> str:
+    """Return what the differential privacy of a run protects: a `client`, an `example`, or nothing if empty."""
+    if settings.client_epsilon:
+        return "client"
+    return "example" if settings.epsilon else ""
+
+
+def _hide_texts(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+    """Keep the training texts from determining the length of the inputs, and the words that name hashed tokens."""
+    if dataset.next_token and dataset.raw and "tokenizer" not in dataset.source:
+        is_test_public = not dataset.owners and settings.evaluate_on != "training"
+        public: Any = dataset.raw.test if is_test_public else ()
+        dataset = dataset._replace(classes=build_vocabulary(public))
+    if dataset.as_given or ("vocabulary_size" in dataset.source and not settings.max_length):
+        return dataset  # `public.check_shapes` checks the width of the user's arrays
+    length = settings.max_length or DEFAULT_LENGTH
+    padding = Padding(*describe_inputs(dataset).get("padding", ()))
+
+    def pad(x: np.ndarray) -> np.ndarray:
+        blocks = np.split(x, len(tokenizer_names(settings)), 1)
+        return np.concatenate([fit_length(block, length, padding) for block in blocks], 1)
+
+    return dataset._replace(x_train=pad(dataset.x_train), x_test=pad(dataset.x_test))
 
 
 def _cut_token_ids(settings: Settings, dataset: data.Dataset) -> data.Dataset:
@@ -366,6 +395,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     attributes = {name: getattr(settings, name) for name in names if name in builtin_fields(Settings)}
     attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
     attributes |= {"owner_key": data.owner_key(settings.partition)}
+    attributes["is_private"] = bool(privacy_level(settings))
     dataset = dataset or load_device_dataset(settings)
     if dataset.tokens:
         width = dataset.x_train.shape[1] if _reads_whole_texts(settings) else 0
@@ -433,6 +463,7 @@ def prepare_inputs(
         "reference_labels": settings.pretraining_steps > 0 or needs_labels or keeps_labels,
         "shards": max(2, shards),  # private inputs are prepared only when they are placed, so memory holds them once
         "extra_test": settings.extra_test or None,
+        "privacy": privacy_level(settings),
         "reading": read_options(settings.values()),
     }
     try:

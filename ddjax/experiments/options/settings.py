@@ -110,7 +110,8 @@ class Settings:
     rounds: int = _run(3000, "Number of communication rounds.", minimum=0, is_main=True, takes_sparse=True)
     seed: int = _run(
         0,
-        "Seed of the data split, the graph, the initialization and the minibatches.",
+        "Seed of the data split, the graph, the initialization and the minibatches. With differential privacy, a "
+        "single run trains with secret random numbers unless you give a seed.",
         role=Role.SEED,
         minimum=0,
         is_main=True,
@@ -1174,9 +1175,10 @@ class Settings:
         sweep=Sweep.NEVER,
     )
     model_megabytes: int = _output(
-        100,
+        2**31 - 1,
         "Limit in MB on the trained models that the run saves in its subfolder `models`. If the models of all devices "
         "exceed it, the run saves those of evenly spaced devices.",
+        default_text="no limit",
         kw_only=True,
         minimum=0,
         sweep=Sweep.NEVER,

@@ -6,6 +6,7 @@ from typing import Any
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.experiments.migration.runs import load_stored_config, upgrade_config
+from ddjax.experiments.storage.publishing import add_data_digests, read_data_digests
 
 
 class NoRunError(InputError):
@@ -19,7 +20,7 @@ def read_config(folder: Path) -> dict[str, Any]:
       InputError: the folder holds no run, its record is damaged, or a later release wrote it.
     """
     try:
-        return upgrade_config(load_stored_config(folder))
+        return add_data_digests(upgrade_config(load_stored_config(folder)), read_data_digests(folder))
     except InputError:
         raise
     except (ValueError, KeyError, TypeError, AttributeError):

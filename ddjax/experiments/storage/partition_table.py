@@ -9,6 +9,7 @@ import numpy as np
 
 from ddjax.backend.sharding import to_host
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.construction.inputs import privacy_level
 
 _TARGET_BINS = 10
 
@@ -20,14 +21,17 @@ def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
 
     In regression, the column `target` replaces `class`. It holds intervals of the first target variable, whose edges
     are the deciles of that variable over the training data of all devices. Other targets of a user's loss all count
-    as `any`.
+    as `any`, and so do all targets under differential privacy.
     """
     problem = experiment.problem
     y, indices, sizes = jax.tree.map(to_host, (problem.y, problem.private_indices, problem.private_counts))
     targets = np.asarray(y)[indices[np.arange(indices.shape[1]) < sizes[:, None]]]
     column = "class"
     names = experiment.facts["classes"]
-    if experiment.facts["task"] == "own":
+    if privacy_level(experiment.settings):
+        targets = np.zeros(len(targets), int)
+        names = ["any"]
+    elif experiment.facts["task"] == "own":
         targets = targets[:, 0] if names else np.zeros(len(targets), int)  # a packed label is the only word of its row
         column = "class" if names else "target"
         names = names or ["any"]

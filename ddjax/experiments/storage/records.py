@@ -32,6 +32,7 @@ from ddjax.experiments.options.resolution import has_own_learning_rate
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.options.titles import algorithm_title
 from ddjax.experiments.storage.files import csv_text
+from ddjax.experiments.storage.publishing import add_data_digests, record_data_digests, remove_private_facts
 from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
@@ -39,6 +40,7 @@ from ddjax.models.build import resolve_convolution
 from ddjax.simulation import Evaluation
 from ddjax.version import FORMAT, REVISION, __version__
 
+SECRET_NOISE = "secret_noise"  # key of `config.json`
 _NAMED = 100  # devices whose owners `config.json` names; `devices.csv` names all
 _find_version = functools.cache(version)
 
@@ -55,8 +57,9 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         owners["devices"] = _abbreviate_names(owners["devices"])
         owners["new_devices"] = _abbreviate_names(owners["new_devices"])
     title = "" if ALGORITHMS.is_builtin(experiment.resolved.entry.name) else algorithm_title(settings.algorithm)
-    return {
+    config = {
         "flags": settings.values(),
+        **({SECRET_NOISE: True} if experiment.secret is not None else {}),
         **({"title": title} if title not in ("", settings.algorithm) else {}),  # a report never imports the user's code
         **_describe_own_entries(settings),
         "picked": automatic_settings(experiment),
@@ -71,6 +74,12 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         "format": FORMAT,
         **describe_environment(),
     }
+    return remove_private_facts(config, experiment)
+
+
+def build_full_config(experiment: Experiment, is_stored: bool = True) -> dict:
+    """Return `build_config` with all digests of the data, for a run in memory or with the known seed of a sweep."""
+    return add_data_digests(build_config(experiment, is_stored), record_data_digests(experiment))
 
 
 def _describe_own_entries(settings: Settings) -> dict[str, Any]:

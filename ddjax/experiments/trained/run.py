@@ -412,7 +412,7 @@ class RunCollector(Callback):
         models = collect_models(run.experiment, run.snapshot.state, selection)
         records_as_stored = json.dumps(
             [
-                records.build_config(run.experiment, is_stored=bool(run.folder)),
+                records.build_full_config(run.experiment, is_stored=bool(run.folder)),
                 run.summary | {"models": selection.facts()},
             ]
         )

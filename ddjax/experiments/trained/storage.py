@@ -7,6 +7,7 @@ import functools
 import json
 import math
 import re
+import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -20,6 +21,7 @@ from safetensors.numpy import save
 
 from ddjax.backend import sharding
 from ddjax.backend.checksums import find_damage, list_recorded_files
+from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
@@ -136,6 +138,23 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
     return Selection(devices[step - 1 :: step], len(devices), total + shared, _predicts_with_its_models(experiment))
 
 
+def check_disk_space(folder: Path, selection: Selection) -> None:
+    """Raise `InputError` if the disk of `folder` cannot hold the selected models; all processes must call this."""
+
+    def check() -> str:
+        needed = selection.megabytes * len(selection.devices) / max(selection.trained, 1)
+        replaced = sum(path.stat().st_size for path in (folder / _FOLDER).glob("*.safetensors"))
+        free = (shutil.disk_usage(folder).free + replaced) / 1e6
+        if needed > free:
+            raise InputError(
+                f"the trained models need {needed:,.0f} MB, but the disk of {str(folder)!r} has {free:,.0f} MB free; "
+                "choose another --output_dir, or keep fewer models with --model_megabytes"
+            )
+        return ""
+
+    broadcast_from_first_process(check)
+
+
 def _predicts_with_its_models(experiment: Experiment) -> bool:
     """Return whether an algorithm's `predict` only applies the models that are saved, which a user's need not do."""
     algorithm = experiment.algorithm
@@ -237,7 +256,7 @@ def _sort_safetensors_header(content: bytes) -> bytes:
     start = 8 + int.from_bytes(content[:8], "little")
     header = json.dumps(json.loads(content[8:start]), sort_keys=True, ensure_ascii=False).encode()
     header += b" " * (-len(header) % 8)
-    return len(header).to_bytes(8, "little") + header + content[start:]
+    return b"".join([len(header).to_bytes(8, "little"), header, memoryview(content)[start:]])
 
 
 def remove_models(folder: Path) -> None:

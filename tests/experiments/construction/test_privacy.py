@@ -2,14 +2,12 @@
 
 import sys
 
-import numpy as np
 import pandas
 import pytest
 from testlib.commands import FAST, call, cells, summary
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.descriptions.privacy import list_unprotected
 from ddjax.learning import accountant
 from ddjax.reports.curves import find_curves
 from ddjax.reports.read import ResultTable
@@ -23,7 +21,7 @@ def test_a_run_says_what_its_budget_covers(tmp_path, capsys):
     said = capsys.readouterr().out
     assert "ε ≤ 5 at δ = 1e-05 for each example of each device, over 12 steps of DP-SGD; noise" in said
     assert "a person with 2, 5, 10 examples on a device: ε ≤ " in said
-    assert "not covered: the size of each local dataset; losses on private examples in the result files" in said
+    assert "not covered: the size of each local dataset; the format of the data; the reference set and" in said
     devices = pandas.read_csv(tmp_path / "run" / "devices.csv")
     assert devices.epsilon.between(4.9, 5).all()
     privacy = summary(tmp_path / "run")["privacy"]
@@ -57,10 +55,3 @@ def test_a_report_tells_runs_without_a_budget_apart():
     curves = find_curves(ResultTable("accuracy", [], list(table)[:2], table, table, [], {}), "epsilon")
     assert curves.labels == ["D-SGD, no privacy", "D-SGD"]
     assert curves.cells.curve.tolist() == [0, 1, 1]
-
-
-@pytest.mark.parametrize(("reference", "listed"), [("none", True), ("", False)])
-def test_a_pixel_scale_from_private_images_is_not_covered(reference, listed):
-    images = np.random.default_rng(0).integers(0, 256, (40, 4, 4), np.uint8), np.arange(40) % 2
-    experiment = build(algorithm="fedavg", models="linear", devices=2, dataset=images, reference_dataset=reference)
-    assert any("pixels" in text for text in list_unprotected(experiment)) == listed

@@ -12,6 +12,8 @@ import ddjax
 from ddjax.cli import predict
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError
+from ddjax.experiments import build
+from ddjax.experiments.trained.storage import select_models
 from ddjax.models import conversion
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
@@ -285,3 +287,15 @@ class Half(torch.nn.Sequential):
     capsys.readouterr()
     assert call("--resume", "--include=half.py", "--output_dir=run", "--rounds=2") == 2
     assert "cannot resume: the frozen parameters" in capsys.readouterr().err
+
+
+def test_a_run_keeps_all_models_or_is_refused_before_it_trains(tmp_path, monkeypatch):
+    settings = {"algorithm": "local", "models": "mlp_1024_1024", "devices": 24, "rounds": 0, "verbose": False}
+    selection = select_models(build(**{name: settings[name] for name in ("algorithm", "models", "devices")}))
+    assert selection.megabytes > 100
+    assert len(selection.devices) == 24
+    usage = shutil.disk_usage(tmp_path)._replace(free=10**8)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    with pytest.raises(InputError, match=r"the trained models need 1\d\d MB, but the disk .* has 100 MB free"):
+        ddjax.train(output_dir=tmp_path / "run", **settings)
+    assert not (tmp_path / "run" / "metrics.csv").exists()
