@@ -15,7 +15,6 @@ from ddjax.experiments.options.grids import FORMULAS, LABEL, parse_formulas
 from ddjax.experiments.options.titles import algorithm_title
 from ddjax.experiments.storage.configs import read_config
 from ddjax.experiments.storage.trace_changes import TRACES, match_traces
-from ddjax.phrases import format_count
 from ddjax.reports.columns import find_settings, format_setting, format_settings, read_numbers
 from ddjax.reports.default_rates import RATE, describe_unequal_rates
 from ddjax.reports.measures import report_measures
@@ -362,7 +361,7 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     """Read what `read_source` reads into one table, in which the rows with the same settings are one run.
 
     Raises:
-      InputError: a file is missing or damaged, no run has finished, runs have different metrics, or a table has
+      InputError: a file is missing or damaged, no run has finished, runs have different metrics, or a run has
         different results that nothing tells apart.
     """
     sources, warnings = leave_out_interrupted(sources)
@@ -377,12 +376,9 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     if not (runs["status"] == "done").any():
         reasons = sources[0].path.with_name("failures.csv")
         raise InputError(f"no run has finished successfully; {str(reasons)!r} has the reasons")
-    evaluations, conflicts = _merge_evaluations(sources, sweeps, copies)
+    evaluations = _merge_evaluations(sources, sweeps, copies)
     warnings += [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
     warnings += describe_unequal_rates(runs, names)
-    if conflicts:
-        count = format_count(conflicts, "run")
-        warnings.append(f"for {count}, several results are given that differ; the report uses only one of them")
     origins = {str(run): sweeps[number] for run, number in runs[_SOURCE].items()}
     folders = {run: path for sweep in reversed(sweeps) for run, path in sweep.folders.items()}
     runs = runs.drop(columns=[_INPUTS, _REVISION, _SOURCE, _RUN, RATE])
@@ -423,12 +419,11 @@ def _list_copies(sweeps: Sequence[ResultTable], names: list[str]) -> pd.DataFram
     return runs.assign(**{_RUN: same_runs["cell"].transform("first")})
 
 
-def _merge_evaluations(
-    sources: Sequence[Source], sweeps: Sequence[ResultTable], copies: pd.DataFrame
-) -> tuple[pd.DataFrame, int]:
-    """Return one row per run and round, and the number of runs whose scores differ between folders.
+def _merge_evaluations(sources: Sequence[Source], sweeps: Sequence[ResultTable], copies: pd.DataFrame) -> pd.DataFrame:
+    """Return one row per run and round; of a run that a later revision of ddjax has repeated, that copy counts.
 
-    The records of folders show that such a run was repeated, so its preferred copy counts. A table is refused instead.
+    Raises:
+      InputError: other copies of a run have different results.
     """
     rows = pd.concat([sweep.evaluations.assign(**{_SOURCE: number}) for number, sweep in enumerate(sweeps)])
     rows = copies[["cell", _SOURCE, _RUN]].merge(rows)
@@ -445,11 +440,19 @@ def _merge_evaluations(
                 "version, or tell them apart by a column of texts, as in "
                 "pd.concat([a.assign(variant='old'), b.assign(variant='new')])"
             )
+    for run in differs.index[differs[[sweeps[0].metric, "status"]].any(axis=1)]:
+        ended = copies[(copies[_RUN] == run) & (copies["status"] != "failed")]
+        latest = ended.loc[ended[_REVISION] == ended[_REVISION].max(), _SOURCE]
+        if latest.nunique() > 1:
+            raise InputError(
+                f"the run {run} is given {latest.nunique()} times with the same settings but different results; leave "
+                "out all but one, give the repetitions other seeds, or tell their tables apart by a column of texts"
+            )
     is_preferred = rows[_SOURCE] == rows.groupby(_RUN)[_SOURCE].transform("first")
     rows = rows[is_preferred | ~rows[_RUN].isin(conflicts)]
     merged = rows.groupby(["round", _RUN], as_index=False).first()
     merged["cell"] = merged.pop(_RUN)
-    return merged.drop(columns=_SOURCE), int(differs[[sweeps[0].metric, "status"]].any(axis=1).sum())
+    return merged.drop(columns=_SOURCE)
 
 
 def list_levels(

@@ -33,8 +33,9 @@ from ddjax.experiments.options.distillation_weight import (
 from ddjax.experiments.options.grids import blaming, describe_grids
 from ddjax.experiments.options.presets import pin_presets
 from ddjax.experiments.options.request import GivenSettings
-from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE
+from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, required_datasets
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.storage.data_changes import check_stored_data, may_hide_changes
 from ddjax.experiments.storage.mirror import Mirror
 from ddjax.experiments.storage.records import check_prng_options, read_prng_options
 from ddjax.experiments.storage.scalars import check_tensorboard
@@ -381,6 +382,8 @@ def execute(
             if todo:
                 store.check_corrections(functools.partial(pool.call, is_read_differently))
             store.check_code(pool.trace)
+        with waiting_for("comparing the data with those of the stored runs"):
+            _check_stored_data(store, pool, context.mirror.locate(path))
         with waiting_for("loading the data and checking each program"):
             # Shards that divide the sweep must count the same batches, whenever they start.
             programs = group_programs(cells if todo and not is_divided else todo, store, pool, reporter)
@@ -494,3 +497,14 @@ def _update_division(programs: Sequence[BatchQueue], store: Store, shard: Shard,
     if division != recorded:
         store.record_division(division)
     return division
+
+
+def _check_stored_data(store: Store, pool: Pool, place: str) -> None:
+    """Read each dataset of the finished runs again, for one of these runs, and refuse to continue if it has changed."""
+    configs = store.read_configs()
+    finished = [run for run in store.cells if run.name in configs]
+    comparable = [run for run in finished if may_hide_changes(run.settings, configs[run.name])]
+    by_data = {(*required_datasets(run.settings), run.settings.data_dir): run for run in comparable}
+    for run in by_data.values():
+        digest = configs[run.name]["data"]["digest"]
+        pool.call(check_stored_data, run.settings, digest, f"since runs of {place!r} were executed")

@@ -49,7 +49,14 @@ class StoredTraces:
         protected = [run for run in runs if repairable.isdisjoint(labels[run.name])]
         # With a repaired model, the loss and the optimizer may get other shapes.
         names = [name for name in self._stored if repairable.isdisjoint(labels.get(name, ()))]
-        pairs = [(self._stored[name], self._present.get(name, {})) for name in names]
+        code = {run.name: {code.label for code in list_code(vars(run.settings))} for run in runs}
+        executed = {label for name in code.keys() & begun for label in code[name]}
+        pairs = []
+        for name in names:
+            stored = dict(self._stored[name])
+            if not code.get(name, set()) <= executed:  # its algorithm may be repaired
+                stored.pop("round", None)
+            pairs.append((stored, self._present.get(name, {})))
         comparison = compare_traces(pairs, (run.settings for run in protected))
         return comparison._replace(flags={}) if failed and not begun else comparison
 
@@ -75,6 +82,8 @@ def _drop_repetitions(records: Mapping[str, Record]) -> dict[str, Record]:
     names: dict[str, str] = {}
     for name, record in records.items():
         digests = {label: digest for label, (digest, *_) in record["objects"].items()}
+        if "round" in record:
+            digests["round"] = record["round"]["fingerprint"][0]
         if digests or record.get("flags") or "unclear_flags" in record:
             names.setdefault(str([digests, sorted(_list_sizes(record)), record.get("flags")]), name)
     return {name: records[name] for name in names.values()}

@@ -356,7 +356,7 @@ class _Training:
                 texts["private_test.csv"] = private
             if megabytes := self._job.settings.model_megabytes:
                 settings = dataclasses.replace(experiment.settings, model_megabytes=megabytes)
-                selection = select_models(experiment._replace(settings=settings), last.score)
+                selection = select_models(experiment._replace(settings=settings), last.score, state.snapshot.state)
                 models = collect_models(experiment, state.snapshot.state, selection)
                 texts |= format_model_files(models, settings.include)
                 summary["models"] = selection.facts()

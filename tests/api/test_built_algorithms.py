@@ -45,11 +45,11 @@ def test_counts_do_not_overflow_between_evaluations(count):
 
 
 @pytest.mark.parametrize("has_own_predict", [False, True])
-def test_predict_says_that_it_cannot_apply_the_algorithms_own_function(has_own_predict):
+def test_predict_is_refused_if_the_algorithm_was_scored_with_other_predictions(has_own_predict):
     entry = make_entry(finish=lambda decisions: decisions[::-1]) if has_own_predict else make_entry()
     run = ddjax.train(**SMALL, algorithm=entry)
-    assert run.summary["models"].get("scored", True) != has_own_predict
-    with pytest.warns(UserWarning, match="own function") if has_own_predict else contextlib.nullcontext():
+    assert run.summary["models"].get("own_predict", False) == has_own_predict
+    with pytest.raises(ddjax.InputError, match="own function") if has_own_predict else contextlib.nullcontext():
         run.predict(ddjax.load_dataset("digits").x_test[:2])
 
 

@@ -46,7 +46,7 @@ class LinenNet(linen.Module):
 
 @pytest.mark.usefixtures("fresh_programs")
 @pytest.mark.parametrize("kind", ["nnx", pytest.param("linen", marks=INTEGRATION)])
-def test_predictions_warn_while_a_global_variable_differs(kind, monkeypatch):
+def test_predictions_are_refused_while_a_global_variable_differs(kind, monkeypatch):
     module = Net(nnx.Rngs(0)) if kind == "nnx" else LinenNet()
     run = ddjax.train(**SMALL | {"models": module if kind == "nnx" else (module.init, module.apply)})
     bias, kernel = jax.tree.leaves(run.variables(1))
@@ -54,7 +54,7 @@ def test_predictions_warn_while_a_global_variable_differs(kind, monkeypatch):
         nnx.update(module, run.variables(1))  # which is no change of the code
     with monkeypatch.context() as patch:
         patch.setitem(globals(), "slope", -1.0)
-        with pytest.warns(UserWarning, match="code of .*Net, or a variable that it reads, has changed"):
+        with pytest.raises(ddjax.InputError, match=r"code of .*Net, or a value that it reads, has changed"):
             run.predict(X, device=1)
     with warnings.catch_warnings(action="error", category=UserWarning):
         np.testing.assert_allclose(run.models[1](X), nnx.softmax(X @ kernel + bias), atol=1e-6)

@@ -99,13 +99,18 @@ def test_of_a_module_that_a_function_imports_only_the_members_that_it_uses_count
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
-def test_a_composed_name_of_a_flag_gives_a_warning_also_for_stored_results(tmp_path):
+def test_the_round_shows_a_flag_whose_name_is_composed(tmp_path):
     parts = "sc", "ale"
 
-    @ddjax.method
-    def composed(s, net, step_size):
-        return {"x": net.mix(s.x - flags.FLAGS["".join(parts)].value * step_size * net.grad(s.x))}
+    def make_method():
+        @ddjax.method
+        def composed(s, net, step_size):
+            return {"x": net.mix(s.x - flags.FLAGS["".join(parts)].value * step_size * net.grad(s.x))}
+
+        return composed
 
     for _ in "new", "stored":
-        with pytest.warns(UserWarning, match="may miss a change of an absl flag that the algorithm composed reads"):
-            ddjax.sweep(**SMALL, algorithm=composed, output_dir=tmp_path, verbose=False)
+        ddjax.sweep(**SMALL, algorithm=make_method(), output_dir=tmp_path, verbose=False)
+    flags.FLAGS.scale *= 2
+    with pytest.raises(ddjax.InputError, match="a round computes something else"):
+        ddjax.sweep(**SMALL, algorithm=make_method(), output_dir=tmp_path, verbose=False)

@@ -49,6 +49,7 @@ from ddjax.experiments.construction.learning_rates import (
 from ddjax.experiments.construction.own_task import attach_own_task
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
+from ddjax.experiments.construction.round_traces import RoundTracer
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.construction.traces import CodeTracer, list_batch_sizes
@@ -415,6 +416,9 @@ class _Assembler(NamedTuple):
             problem = problem._replace(timing=speeds)
             speeds = None
         make, simulation = self._find_simulation(resolved, problem, placed, speeds)
+        outputs = self.facts["outputs"]
+        sizes = list_batch_sizes(resolved, problem)
+        round_tracer = RoundTracer(resolved, tree_shapes(problem), outputs, self.groups, self.hyperparameters, make)
         return Experiment(
             self.requested,
             make(self.hyperparameters),
@@ -428,9 +432,7 @@ class _Assembler(NamedTuple):
             resolved,
             customization=self.groups[0].customization,
             private_steps=self.private_steps,
-            tracer=CodeTracer(
-                resolved.settings, self.shapes, self.facts["outputs"], self.groups, list_batch_sizes(resolved, problem)
-            ),
+            tracer=CodeTracer(resolved.settings, self.shapes, outputs, self.groups, sizes, round_tracer),
         )
 
     def _find_simulation(

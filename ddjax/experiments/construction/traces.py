@@ -27,6 +27,7 @@ from ddjax.backend.fingerprints import (
     join_fingerprints,
 )
 from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.strategies import tracing_for
 from ddjax.data import DATASETS
 from ddjax.errors import warn_user
@@ -35,6 +36,7 @@ from ddjax.experiments.construction.customization import Architecture
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.experiments.construction.own_functions import LARGE_BATCH
 from ddjax.experiments.construction.own_task import describe_outputs
+from ddjax.experiments.construction.round_traces import RoundTracer
 from ddjax.experiments.options.extensions import list_included_components
 from ddjax.experiments.options.functions import FUNCTIONS, find_metrics, list_filter_names
 from ddjax.experiments.options.libraries import find_version
@@ -150,6 +152,7 @@ class CodeTracer:
       outputs: number of outputs of each model.
       groups: its groups of devices.
       sizes: the numbers of examples with which it calls the objects.
+      round: tracer of its whole round.
     """
 
     settings: Settings
@@ -157,6 +160,7 @@ class CodeTracer:
     outputs: int
     groups: list[DeviceGroup]
     sizes: BatchSizes
+    round: RoundTracer
 
     @functools.cached_property
     def record(self) -> dict[str, Any]:
@@ -164,21 +168,27 @@ class CodeTracer:
 
         `objects` maps each label to its `Fingerprint` for a fixed number of examples, and lacks what cannot be traced.
         `sized` has a further fingerprint for each number of examples that the object really gets. `set_metrics` lists
-        the metrics of whole test sets. `flags` has a digest of each absl flag that the untraced code reads, and
-        `unclear_flags` lists the objects that may read further flags. Two records are comparable if they have the same
-        `context` and the same `versions` of libraries.
+        the metrics of whole test sets. `predictions` has the fingerprints of the models in evaluation mode. If some of
+        the user's code cannot be traced alone, `round` is the result of `RoundTracer.record`. `flags` has a digest of
+        each absl flag that such code reads, and `unclear_flags` lists the objects that may read further flags which
+        the round does not show. Two records are comparable if they have the same `context` and the same `versions` of
+        libraries.
         """
         uses = list_traced_uses(self.settings)
         objects = self._trace_objects(uses)
         read_flags = self._find_flags({label for label, fingerprint in objects.items() if fingerprint.is_complete})
         flags = {name: digest for digests, _ in read_flags.values() for name, digest in digests.items()}
-        unclear = [label for label, (_, is_complete) in read_flags.items() if not is_complete]
+        outside_round = {use.label for use in uses if use.setting == "metrics"}
+        round = self._trace_round() if read_flags.keys() - outside_round else {}
+        is_round_shown = round and round["fingerprint"].is_complete
+        hidden = read_flags.keys() & outside_round if is_round_shown else read_flags.keys()
+        unclear = sorted(label for label in hidden if not read_flags[label].is_complete)
         for label in unclear:
             warn_user(
                 f"ddjax may miss a change of an absl flag that the {label} reads, because its code does not name each "
                 "flag as in FLAGS.name; after such a change, use a new folder"
             )
-        if not (uses or flags or unclear):
+        if not (uses or flags or unclear or round):
             return {}
         traced = [use for use in uses if use.label in objects]
         sized: dict[str, dict[str, Fingerprint]] = {}
@@ -192,9 +202,29 @@ class CodeTracer:
             "objects": objects,
             "sized": sized,
             "set_metrics": [use.label for use in traced if use.setting == "metrics" and self._find_score(use).is_joint],
+            "predictions": self._trace_predictions(traced),
+            **({"round": round} if round else {}),
             "flags": flags,
             **({"unclear_flags": unclear} if unclear else {}),
         }
+
+    def _trace_round(self) -> dict[str, Any]:
+        try:
+            with hide_hardware(self.settings), allow_rank_promotion():
+                return self.round.record()
+        except Exception as error:  # of any type, from the user's code
+            reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
+            warn_user(f"ddjax can compare the algorithm only by its source; tracing gave {reason}")
+            return {}
+
+    def _trace_predictions(self, traced: list[Use]) -> dict[str, Fingerprint]:
+        fingerprints = {}
+        for use in (use for use in traced if use.registry is MODELS):
+            if (model := self._models.get((use.name, (0, 1)))) and model.behavior:
+                with hide_hardware(self.settings):
+                    arguments = model, self.shapes.x.shape[1:]
+                    fingerprints[use.label] = self._trace_once(use, "predictions", fingerprint_predictions, *arguments)
+        return fingerprints
 
     def _trace_objects(self, uses: list[Use]) -> dict[str, Fingerprint]:
         objects = {}
@@ -363,12 +393,23 @@ def fingerprint_model(model: Constructor, input_shape: tuple[int, ...], size: in
         step = train if size else _with_gradient(train)
         return params, starts and starts(), step(params, x, key), split.call(params, x, False)[0]
 
+    x = _make_inputs(model, input_shape, size or TRACED_BATCH)
+    return fingerprint_function(run, abstract_key(), x, note=[*map(jax.tree_util.keystr, split.statistics)])
+
+
+def fingerprint_predictions(model: Constructor, input_shape: tuple[int, ...]) -> Fingerprint:
+    """Trace the evaluation mode for any parameters, so that neither the initialization nor dropout counts."""
+    split = SplitModule(make_abstract_module(model))
+    params = jax.eval_shape(lambda key: extract_params(model(nnx.Rngs(key)), constant=False), abstract_key())
+    x = _make_inputs(model, input_shape, TRACED_BATCH)
+    return fingerprint_function(lambda params, x: split.call(params, x, False)[0], params, x)
+
+
+def _make_inputs(model: Constructor, input_shape: tuple[int, ...], size: int) -> PyTree:
     layout = model.behavior.layout if model.behavior else input_shape
     if model.interface:
-        x = model.interface.make_example(size or TRACED_BATCH, layout)
-    else:
-        x = make_example((size or TRACED_BATCH, *layout), model.takes_tokens)
-    return fingerprint_function(run, abstract_key(), x, note=[*map(jax.tree_util.keystr, split.statistics)])
+        return model.interface.make_example(size, layout)
+    return make_example((size, *layout), model.takes_tokens)
 
 
 def _fingerprint_optimizer(optimizer: Any, model: Constructor) -> Fingerprint:

@@ -70,6 +70,10 @@ def check_code(
         # This verdict comes first, because it can say where the change is.
         verdicts.setdefault(code.label, []).insert(0, _compare_record(code, record, since, tolerates_opaque))
         digests.setdefault(code.label, code.identity.digest)
+    # Any other change also changes the round, and must not need a second confirmation.
+    if traces.round and not any(verdict.refusal for group in verdicts.values() for verdict in group):
+        verdicts["round"] = [Verdict(f"a round computes something else, so a value that it reads has changed {since}")]
+        digests["round"] = traces.round
     warnings = []
     for label in verdicts:
         for verdict in verdicts[label]:

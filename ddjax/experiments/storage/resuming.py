@@ -16,7 +16,7 @@ from ddjax.errors import InputError, changed_parameters_message, warn_user
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.choco_steps import depends_on_rounds
 from ddjax.experiments.construction.execution import backend_metadata
-from ddjax.experiments.construction.experiment import Experiment, current_input_digest
+from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
@@ -33,6 +33,7 @@ from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.code_changes import check_code, read_record
 from ddjax.experiments.storage.configs import NoRunError, read_config
+from ddjax.experiments.storage.data_changes import check_stored_data, may_hide_changes
 from ddjax.experiments.storage.files import is_vacant
 from ddjax.experiments.storage.readings import changed_reading
 from ddjax.experiments.storage.records import check_prng_options, read_prng_options
@@ -340,8 +341,6 @@ def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
     saved = _read_saved_data(config)
     try:
         changed = [path for path, digest in file_digests(settings).items() if digest not in saved["files"].values()]
-        if "data_dir" in resolve_settings(settings).used and current_input_digest(settings) != saved["digest"]:
-            changed.append(f"--dataset={settings.dataset}")
     except (OSError, InputError, KeyError):
         return
     if changed:
@@ -349,6 +348,8 @@ def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
             f"cannot resume: the data in {changed[0]} have changed since the run; bring the old data back, or begin a "
             "new run in another --output_dir"
         )
+    if may_hide_changes(settings, config):
+        check_stored_data(settings, saved["digest"], "since the run")
 
 
 def check_traffic(experiment: Experiment, snapshot: Snapshot, last: Evaluation, config: Mapping[str, Any]) -> None:

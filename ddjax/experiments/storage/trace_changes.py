@@ -23,12 +23,14 @@ class TraceComparison(NamedTuple):
       changed: label → a digest of today's fingerprints, for the objects that compute something else.
       unclear: the objects whose fingerprints differ, possibly only because of an upgrade.
       flags: name → digest of today's value, for the absl flags that the code reads and that have changed.
+      round: a digest of today's fingerprints of the rounds that compute something else; empty if there are none.
     """
 
     equal: AbstractSet[str] = frozenset()
     changed: Mapping[str, str] = {}
     unclear: AbstractSet[str] = frozenset()
     flags: Mapping[str, str] = {}
+    round: str = ""
 
 
 def trace_or_warn(trace: Callable[[], Record], warn: Callable[[str], None]) -> Record:
@@ -49,7 +51,10 @@ def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settin
     unclear = set[str]()
     changed: dict[str, str] = {}
     flags: dict[str, str] = {}
+    rounds = []
     for stored, present in pairs:
+        if _has_other_round(stored, present):
+            rounds.append(present["round"]["fingerprint"])
         earlier_flags = stored.get("flags", {})
         flags |= {name: x for name, x in present.get("flags", {}).items() if earlier_flags.get(name, x) != x}
         for label in filter(labels.__contains__, stored["objects"]):
@@ -67,7 +72,15 @@ def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settin
     equal -= undecided | unclear | changed.keys()
     if all(_decides_included_files(settings, equal | changed.keys()) for settings in runs):
         equal |= {file.label for settings in runs for file in list_included_files(settings.include)}
-    return TraceComparison(equal, changed, unclear, flags)
+    return TraceComparison(equal, changed, unclear, flags, hash_text(rounds) if rounds else "")
+
+
+def _has_other_round(stored: Record, present: Record) -> bool:
+    if "round" not in stored or "round" not in present or not _are_comparable(stored, present):
+        return False
+    old = stored["round"]
+    new = present["round"]
+    return old["context"] == new["context"] and not Fingerprint(*new["fingerprint"]).matches(old["fingerprint"])
 
 
 def match_traces(name: str, first: Iterable[Record], second: Iterable[Record]) -> bool | None:

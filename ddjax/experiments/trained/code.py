@@ -1,63 +1,133 @@
-"""Check that a user's models compute what they computed when a stored run was trained."""
+"""Check that a user's models compute what they computed when a run was trained."""
 
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ddjax.backend.fingerprints import join_fingerprints
+from ddjax.backend.fingerprints import Fingerprint, hash_text, join_fingerprints
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import InputError
 from ddjax.experiments.construction import traces
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.objects import list_code
+from ddjax.experiments.options.objects import identify_model, list_code
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage.code_changes import compare_code, is_confirmed, offer_confirmation, read_record
 from ddjax.experiments.storage.trace_changes import TRACES
+from ddjax.models.build import Constructor
+from ddjax.models.modules import is_converted
 from ddjax.registry import BoundSpec, NamedObject
+
+
+class ModelGuard:
+    """Refuses predictions of a user's model that no longer computes what the run has scored.
+
+    Args:
+      model: the model, with its identity at the time at which the run is opened.
+      config: content of the run's `config.json`.
+      has_just_trained: whether this process has just trained the run, so that the model is known to be the same.
+    """
+
+    def __init__(self, model: NamedObject, config: Mapping[str, Any], has_just_trained: bool):
+        self._name = model.entry.name
+        self._config = config
+        self._parts = model.identity.parts if model.identity else {}
+        self._fingerprint = _fingerprint_predictions(model, config)
+        self._refusal = "" if has_just_trained else self._compare_with_record(model)
+        self._accepted: set[Any] = set()
+
+    def _compare_with_record(self, model: NamedObject) -> str:
+        stored = _read_fingerprint(model, self._config, "predictions")
+        if stored and self._fingerprint:
+            return "" if self._fingerprint.matches(stored) else self._explain(self._fingerprint.digest)
+        if (match := match_trained_model(model, self._config)) is not None:
+            return "" if match else self._explain(hash_text(self._fingerprint))
+        codes = list_code({"models": BoundSpec(self._name, [model])}) if model.digest else []
+        verdicts = [
+            compare_code(code, read_record(code, self._config), "since the run", tolerates_opaque=True)
+            for code in codes
+        ]
+        return next((verdict.refusal for verdict in verdicts if verdict.refusal), "")
+
+    def _explain(self, digest: str) -> str:
+        if is_confirmed(digest):
+            return ""
+        return (
+            f"the code of {self._name}, or a value that it reads, has changed since the run, so its predictions are "
+            f"not those that were scored; undo the change; {offer_confirmation(digest)}"
+        )
+
+    def check(self, model: NamedObject, call: Hashable) -> None:
+        """Raise `InputError` if the model has changed; JAX reads its variables again for each new kind of `call`."""
+        if self._refusal:
+            raise InputError(self._refusal)
+        parts = identify_model(model.entry).parts.items() - self._parts.items()
+        changes = frozenset(part for part in parts if part[0] != "object")  # the run has its own weights
+        if (changes, call) in self._accepted:
+            return
+        if self._fingerprint:
+            present = _fingerprint_predictions(model, self._config)
+            has_changed = not (present and present.matches(self._fingerprint))
+            digest = hash_text(present)
+        else:
+            has_changed = bool(changes)
+            digest = hash_text(sorted(changes))
+        if has_changed and (refusal := self._explain(digest)):
+            raise InputError(refusal)
+        self._accepted.add((changes, call))
+
+
+def _build_constructor(model: NamedObject, config: Mapping[str, Any]) -> Constructor | None:
+    """Build a JAX model as the run did; `None` if the run has feature views, or if the model cannot be built."""
+    flags = config["flags"]
+    metadata = config["data"]
+    if not metadata or flags["feature_views"] > 1 or list_encoders(metadata["inputs"]):
+        return None
+    inputs = metadata["inputs"]
+    options = {"activation": flags["activation"], "convolution": "native", "next_token": "next_token" in inputs}
+    architecture = BoundSpec(model.entry.name, [model]), (0, 1)
+    custom = Customization.from_metadata(metadata)
+    try:
+        return custom.build_model(architecture, tuple(inputs["shape"]), metadata["outputs"], inputs["tokens"], options)
+    except InputError:  # which is raised again if the model is used
+        return None
+
+
+def _hide_hardware(config: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
+    precision = "float64" if config["flags"]["precision"] == "float64" else "float32"
+    return traces.hide_hardware(Settings(precision=precision))
+
+
+def _fingerprint_predictions(model: NamedObject, config: Mapping[str, Any]) -> Fingerprint | None:
+    """Trace what a JAX model computes in evaluation mode today; `None` for other models."""
+    if is_converted(model.entry):
+        return None
+    with _hide_hardware(config):
+        constructor = _build_constructor(model, config)
+        if not (constructor and constructor.behavior):
+            return None
+        fingerprint = traces.fingerprint_predictions(constructor, tuple(config["data"]["inputs"]["shape"]))
+    return fingerprint if fingerprint.is_complete else None
+
+
+def _read_fingerprint(model: NamedObject, config: Mapping[str, Any], kind: str) -> Sequence[Any] | None:
+    """Return a model's stored fingerprint of this `kind`, unless other versions of the libraries have traced it."""
+    record = config.get(TRACES, {})
+    stored = record.get(kind, {}).get(f"{model.registry.kind} {model.entry.name}")
+    return stored if stored and record["versions"] == traces.list_versions(record["versions"]) else None
 
 
 def match_trained_model(model: NamedObject, config: Mapping[str, Any]) -> bool | None:
     """Return whether a model has the fingerprint that a `config.json` records; `None` if that cannot be decided."""
-    name = model.entry.name
-    record = config.get(TRACES, {})
-    stored = record.get("objects", {}).get(f"{model.registry.kind} {name}")
-    flags = config["flags"]
-    has_views = flags["feature_views"] > 1 or list_encoders(config["data"]["inputs"])
-    if not stored or has_views or record["versions"] != traces.list_versions(record["versions"]):
+    if not (stored := _read_fingerprint(model, config, "objects")):
         return None
-    metadata = config["data"]
-    inputs = metadata["inputs"]
-    shape = tuple(inputs["shape"])
-    options = {"activation": flags["activation"], "convolution": "native", "next_token": "next_token" in inputs}
-    custom = Customization.from_metadata(metadata)
-    architecture = BoundSpec(name, [model]), (0, 1)
-    with traces.hide_hardware(Settings(precision="float64" if flags["precision"] == "float64" else "float32")):
-        try:
-            constructor = custom.build_model(architecture, shape, metadata["outputs"], inputs["tokens"], options)
-        except InputError:  # which is raised again if the model is used
+    with _hide_hardware(config):
+        if not (constructor := _build_constructor(model, config)):
             return None
-        fingerprint = join_fingerprints([traces.fingerprint_model(constructor, shape)])
-    return fingerprint.matches(stored) if fingerprint.is_complete else None
-
-
-def warn_of_changed_model(
-    model: NamedObject, match: bool | None, config: Mapping[str, Any], say: Callable[[str], None]
-) -> None:
-    """Tell the user about a change; if the `match` of the fingerprints is unknown, compare a passed model's source."""
-    name = model.entry.name
-    if match is False:
-        say(f"the code of {name} differs from the code with which the run was trained")
-    if match is not None or not model.digest:
-        return
-    for code in list_code({"models": BoundSpec(name, [model])}):
-        verdict = compare_code(code, read_record(code, config), "since the run", tolerates_opaque=True)
-        if verdict.refusal:
-            differs = "may differ" if verdict.is_doubtful else "differs"
-            say(f"the code of {name} {differs} from the code with which the run was trained")
-        elif verdict.warning:
-            say(verdict.warning)
+        fingerprint = traces.fingerprint_model(constructor, tuple(config["data"]["inputs"]["shape"]))
+    return join_fingerprints([fingerprint]).matches(stored) if fingerprint.is_complete else None
 
 
 def check_included_files(

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import json
 import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,12 +17,12 @@ from flax import nnx
 from ddjax.commands import command_invocation, quote
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling
-from ddjax.errors import InputError, changed_parameters_message, unknown_name_error, warn_user
+from ddjax.errors import InputError, changed_parameters_message, unknown_name_error
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.pretrained import use_recorded
-from ddjax.experiments.options.objects import identify_model
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.trained.code import ModelGuard
 from ddjax.experiments.trained.own_outputs import predict_outputs
 from ddjax.experiments.trained.storage import Contents, Trained, load_models
 from ddjax.learning import CLASSIFICATION, REGRESSION, Group, Population, supervised_learner
@@ -34,7 +34,7 @@ from ddjax.models.frozen import FrozenParameters
 from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import label_view, view_range, view_shape
-from ddjax.registry import BoundSpec, NamedObject
+from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.types import Device, Learner, PyTree
 
@@ -79,6 +79,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
       places: stored name → new folder or Hugging Face Hub name, for each pretrained model that has moved.
       objects: models that were passed to the run as Python objects instead of by name.
       contents: in-memory results of a run that has just ended, which are used instead of the folder's files.
+      guards: name → the guard against changes, for each of the user's models.
 
     Raises:
       InputError: the run has no trained models.
@@ -93,11 +94,12 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         places: Mapping[str, str] | None = None,
         objects: Sequence[NamedObject] = (),
         contents: Contents | None = None,
+        guards: Mapping[str, ModelGuard] | None = None,
     ):
         self._folder, self._config, self._read, self._included = folder, config, read, included
         self._new_places = places or {}
         self._contents = contents
-        self._identities = {named.entry.name: named.identity for named in objects}
+        self._guards = guards or {}
         self._learners: dict[tuple, Learner] = {}
         self._functions: dict[str | int, TrainedModel] = {}
         if not (models := contents.models if contents else load_models(folder)):
@@ -311,6 +313,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         models = self.select(device)
         metadata = self._config["data"]
         with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+            self._check_computation(models, (device == "each", device == "mean", x.shape, x.dtype))
             if metadata["task"] == "own":
                 return self._predict_outputs(device, models, x)
             groups = tuple(Group(self._learner(m.model, m.view), len(next(iter(m.params.values())))) for m in models)
@@ -344,20 +347,21 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             return Customization.from_metadata(self._config["data"])._replace(frozen=tuple(frozen.items()))
 
     def _learner(self, model: str, view: tuple[int, ...]) -> Learner:
-        """Return the learner of an architecture, whose programs read a user's global variables when they are traced."""
-        changes = frozenset[tuple[str, str]]()
-        if recorded := self._identities.get(model):
-            parts = identify_model(MODELS[model]).parts.items() - recorded.parts.items()
-            changes = frozenset(part for part in parts if part[0] != "object")  # the run has its own weights
-        if changes:
-            warn_user(
-                f"the code of {model}, or a variable that it reads, has changed since the run; restore it to get the "
-                "predictions of the trained models"
+        """Return the learner of an architecture; JAX reuses the programs that it has compiled for this object."""
+        if (model, view) not in self._learners:
+            self._learners[model, view] = self._make_learner(model, view)
+        return self._learners[model, view]
+
+    def _check_computation(self, models: Sequence[Trained], call: Hashable) -> None:
+        """Raise `InputError` unless the models compute the predictions that the run has scored."""
+        if self._counts.get("own_predict"):
+            raise InputError(
+                f"{self._config['flags']['algorithm']} was scored with its own function `predict`, which a run cannot "
+                "save; apply it to the weights from variables(device), or keep the predicting models in state.devices"
             )
-        key = model, view, changes
-        if key not in self._learners:
-            self._learners[key] = self._make_learner(model, view)
-        return self._learners[key]
+        for named in bound_objects(*(trained.model for trained in models)):
+            if named.entry.name in self._guards and any(trained.model == named.entry.name for trained in models):
+                self._guards[named.entry.name].check(named, call)
 
     def _make_learner(self, model: str, view: tuple[int, ...]) -> Learner:
         """Build a `Learner` for the architecture `model`, with the run's task, to make predictions."""

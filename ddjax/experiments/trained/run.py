@@ -35,7 +35,7 @@ from ddjax.experiments.storage.configs import NoRunError, holds_sweep, read_conf
 from ddjax.experiments.storage.files import align_columns, csv_text, find_newest
 from ddjax.experiments.storage.mirror import download_folder
 from ddjax.experiments.trained.checkpoint_models import read_checkpoint_models
-from ddjax.experiments.trained.code import check_included_files, match_trained_model, warn_of_changed_model
+from ddjax.experiments.trained.code import ModelGuard, check_included_files, match_trained_model
 from ddjax.experiments.trained.models import TrainedModels, channels_first
 from ddjax.experiments.trained.own_outputs import tabulate_outputs
 from ddjax.experiments.trained.storage import Contents, collect_models, load_models, select_models
@@ -114,9 +114,9 @@ class TrainedRun:
         matches = [match_trained_model(model, self._config) for model in compared]
         if include:
             check_included_files(include, matches, self._config, self.path)
-        for model, match in zip(compared, matches, strict=True):
-            warn_of_changed_model(model, match, self._config, say)
         objects = [named._replace(identity=identify_model(named.entry)) for named in objects]
+        guarded = objects if self._included else []
+        self._guards = {model.entry.name: ModelGuard(model, self._config, bool(contents)) for model in guarded}
         self._spec = BoundSpec(names, objects)  # which can be pickled, unlike its objects
 
     @functools.cached_property
@@ -183,7 +183,7 @@ class TrainedRun:
     def models(self) -> "TrainedModels":
         """Mapping from each device to its trained model; see `TrainedModels`."""
         contents = self._contents or self._read_checkpoint()
-        recorded = self._included, self._places, bound_objects(self._spec), contents
+        recorded = self._included, self._places, bound_objects(self._spec), contents, self._guards
         return TrainedModels(self.path, self._config, self._read_inputs, *recorded)
 
     def _has_models(self) -> bool:
@@ -249,7 +249,8 @@ class TrainedRun:
           becomes a column of arrays, and each of several outputs has columns with its name.
 
         Raises:
-          InputError: the examples cannot be read, or the run has no model for `device`.
+          InputError: the examples cannot be read, the run has no model for `device`, your model has changed since the
+            run, or the algorithm's own `predict` does more than apply the models.
         """
         import pandas as pd  # slow to import
 
@@ -257,11 +258,6 @@ class TrainedRun:
         if device in ("mean", "average") and (absent := self.models.absent):
             self._say(
                 f"the run did not keep the models of {format_count(absent, 'device')}; the {device} is over the others"
-            )
-        if not self.models._counts.get("scored", True):
-            self._say(
-                f"{self._flags['algorithm']} has its own function `predict`, which a run cannot save; these are the "
-                "predictions of the models in its state, so they may differ from the run's scores"
             )
         devices = [*self.models] if device == "each" else [self.models.label(device)]
         decisions = self.models.decisions(device, examples.x)
@@ -408,7 +404,7 @@ class RunCollector(Callback):
 
     def on_end(self, run: RunState) -> None:
         """Copy the results and the trained models to host memory, and store them in `self.run`."""
-        selection = select_models(run.experiment, run.evaluation.score)
+        selection = select_models(run.experiment, run.evaluation.score, run.snapshot.state)
         models = collect_models(run.experiment, run.snapshot.state, selection)
         records_as_stored = json.dumps(
             [

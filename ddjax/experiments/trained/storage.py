@@ -15,12 +15,14 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from ddjax.backend import sharding
 from ddjax.backend.checksums import find_damage, list_recorded_files
+from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
@@ -29,13 +31,13 @@ from ddjax.experiments.construction.weights import describe_schema
 from ddjax.experiments.options.extensions import read_sources
 from ddjax.experiments.storage import records
 from ddjax.experiments.storage.files import write_atomically
-from ddjax.learning.prediction import find_models
 from ddjax.learning.proxy import Pair
 from ddjax.models import ACTIVATIONS, MODELS, by_name
 from ddjax.stacked import stacked_bytes
-from ddjax.types import Algorithm, DevicesState
+from ddjax.types import Algorithm, Device, DevicesState, Problem
 
 _FOLDER = "models"
+_COMPARED = 64  # test examples on which an algorithm's `predict` must agree with its models
 
 
 class Trained(NamedTuple):
@@ -85,7 +87,7 @@ class Selection(NamedTuple):
       trained: number of trained models, excluding those of Byzantine devices; 0 if the algorithm has no model
         parameters, as with a closed-form solution.
       megabytes: total size of these trained models, whether saved or not.
-      are_scored: whether the run's scores are known to be those of these models.
+      are_scored: false if the algorithm's own `predict` gives other predictions than these models.
     """
 
     devices: np.ndarray
@@ -96,7 +98,7 @@ class Selection(NamedTuple):
     def facts(self) -> dict[str, Any]:
         """Return the numbers of saved and of trained models, and the trained models' total MB, for `summary.json`."""
         facts = {"kept": len(self.devices), "trained": self.trained, "megabytes": round(self.megabytes, 3)}
-        return facts if self.are_scored else facts | {"scored": False}
+        return facts if self.are_scored else facts | {"own_predict": True}
 
     def __str__(self) -> str:
         """Say how many models are kept and, if some are dropped, why."""
@@ -108,7 +110,7 @@ class Selection(NamedTuple):
         return text
 
 
-def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Selection:
+def select_models(experiment: Experiment, score: np.ndarray | None = None, final_state: Any = None) -> Selection:
     """Select the devices whose models are saved: all of them, or every k-th device.
 
     If all models together exceed `--model_megabytes`, every k-th device is selected. If even a single model exceeds
@@ -118,6 +120,7 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
       experiment: the experiment.
       score: `[N]` each device's test metric at the last evaluation. NaN marks a Byzantine device, whose model is not
         saved.
+      final_state: state of the algorithm at that evaluation, with which `are_scored` is determined.
     """
     limit, state = experiment.settings.model_megabytes, experiment.simulation.shapes.state
     state = jax.eval_shape(functools.partial(_view_predicting_models, experiment.algorithm), state)
@@ -135,7 +138,8 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None) -> Se
     )
     room = limit - shared
     step = max(1, math.ceil(total / room)) if sizes.max() <= room else len(devices) + 1
-    return Selection(devices[step - 1 :: step], len(devices), total + shared, _predicts_with_its_models(experiment))
+    are_scored = final_state is None or _predicts_with_its_models(experiment, final_state)
+    return Selection(devices[step - 1 :: step], len(devices), total + shared, are_scored)
 
 
 def check_disk_space(folder: Path, selection: Selection) -> None:
@@ -155,16 +159,26 @@ def check_disk_space(folder: Path, selection: Selection) -> None:
     broadcast_from_first_process(check)
 
 
-def _predicts_with_its_models(experiment: Experiment) -> bool:
+def _predicts_with_its_models(experiment: Experiment, state: Any) -> bool:
     """Return whether an algorithm's `predict` only applies the models that are saved, which a user's need not do."""
     algorithm = experiment.algorithm
-    state = experiment.simulation.shapes.state
-    if "devices" in algorithm.extras or str(getattr(algorithm.predict, "__module__", "")).startswith("ddjax."):
+    if str(getattr(algorithm.predict, "__module__", "")).startswith("ddjax."):
         return True
-    models = find_models(functools.partial(algorithm.predict, state)) or ()
-    saved = [stacked.params for stacked in state.devices] if hasattr(state, "devices") else state.params
-    used = [group.devices.params for group in models]
-    return [*map(id, jax.tree.leaves(used))] == [*map(id, jax.tree.leaves(saved))]
+
+    def compare(state: Any, problem: Problem) -> jax.Array:
+        x = problem.x_test[:_COMPARED]
+        models = _view_predicting_models(algorithm, state)
+        if hasattr(models, "devices"):
+            saved = experiment.population.predict(tuple(Device(group.params, ()) for group in models.devices), x)
+        else:
+            saved = experiment.population.groups[0].learner.predict(Device(models.params, ()), x)
+        return jnp.allclose(algorithm.predict(state, x), saved, rtol=1e-3, atol=1e-3, equal_nan=True)
+
+    with jax.set_mesh(experiment.simulation.mesh), allow_rank_promotion():
+        try:
+            return bool(jax.jit(compare)(state, experiment.simulation.problem))
+        except (TypeError, ValueError):  # the state holds other things than the population's models
+            return False
 
 
 def _view_predicting_models(algorithm: Algorithm, state: Any) -> Any:
