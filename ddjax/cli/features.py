@@ -153,7 +153,7 @@ def _load_model(
 ) -> tuple[Callable[[Sequence[Any]], np.ndarray], Sequence[Any]]:
     """Load a model; return a function that maps `B` examples to features `[B, D]`, and the model's origin.
 
-    The origin is `(place, revision, digests, prefix)` for a pretrained model (see `Origin`), and otherwise empty.
+    The origin is an `Origin` for a pretrained model, and otherwise empty.
     """
     if not is_pretrained(model):
         return module_features(model, examples.kind, dataset.x_train.shape[1:], dataset.outputs), ()
@@ -164,7 +164,7 @@ def _load_model(
         batches = (batch for part in (examples.train, examples.test) for _, batch in iterate_batches(part, "texts"))
         if count := sum(map(pretrained.count_truncated, batches)):
             say(f"note: {model} reads {pretrained.longest:,} tokens, which cuts {format_count(count, 'text')}")
-    return lambda batch: pretrained.features(batch, examples.sample_rate), pretrained.origin[:4]
+    return lambda batch: pretrained.features(batch, examples.sample_rate), pretrained.origin
 
 
 def _labels_to_names(names: Sequence[str], numbers: np.ndarray) -> np.ndarray:

@@ -14,12 +14,12 @@ import numpy as np
 from ddjax.backend.muting import mute
 from ddjax.errors import InputError
 from ddjax.models.hub_files import ModelFiles, Origin, find_origin
+from ddjax.models.sentence_options import TRANSFORMER_FILE, read_pooling, read_text_options
 from ddjax.phrases import install_hint
 
 # What a model takes, by the name of its first argument.
 _KINDS = {"input_ids": "texts", "pixel_values": "images", "input_features": "sounds", "input_values": "sounds"}
-# How sentence-transformers names the ways to pool token embeddings: name in older files → name in newer files.
-_POOLING = {"pooling_mode_cls_token": "cls", "pooling_mode_mean_tokens": "mean", "pooling_mode_lasttoken": "lasttoken"}
+_NO_LIMIT = 2**30  # tokens; a tokenizer without a limit states 10³⁰, which overflows in its own code
 _SHORTEST = 0.1  # seconds; shorter audio clips are padded with silence
 # The cards of the E5 models ask for this prefix if embeddings serve as features, but their files do not state it.
 _E5 = re.compile(r"(multilingual-)?e5-(small|base|large)(-v2|-unsupervised)?")
@@ -119,6 +119,7 @@ class Pretrained:
         origin = find_origin(name)
         self.name = str(Path(name).expanduser())
         self.prefix = ""
+        self._text_options = origin.text_options
         self._unit = False
         with _report_load_errors(name):
             import torch
@@ -150,40 +151,50 @@ class Pretrained:
                 if images:  # measured, because configurations name the width in many ways
                     with torch.no_grad():
                         self._image_width = self.pooled(**self._pixels([np.zeros((224, 224, 3), np.uint8)])).shape[1]
-        self.origin = origin._replace(revision=files.revision, digests=digests, prefix=self.prefix)
+        self.origin = origin._replace(
+            revision=files.revision, digests=digests, prefix=self.prefix, text_options=self._text_options
+        )
 
     def _load_tokenizer(self, files: ModelFiles, origin: Origin) -> None:
         """Load the tokenizer, and find out which prefix the model needs and how it pools token embeddings."""
         import transformers
+        from tokenizers import normalizers
 
         self.tokenizer = files.load(transformers.AutoTokenizer)
         self.tokenizer.padding_side = "right"
         if self.tokenizer.pad_token is None:  # any token will do, because the mask hides it
             self.tokenizer.pad_token = self.tokenizer.eos_token
-        modules = files.read_json("modules.json", [])
-        limits = [self.tokenizer.model_max_length, getattr(self.network.config, "max_position_embeddings", None)]
-        limits.append(files.read_json("sentence_bert_config.json", {}).get("max_seq_length"))
-        self.longest = min(filter(None, limits))
-        prompts = files.read_json("config_sentence_transformers.json", {}) if modules and origin.prefix is None else {}
-        prefix = prompts.get("prompts", {}).get(prompts.get("default_prompt_name"), "")
-        if not prefix:
-            prefix = _E5_PREFIX if _E5.fullmatch(Path(self.name).name) else ""
-        self.prefix = prefix if origin.prefix is None else origin.prefix
-        self._pooling = "mean"
-        for module in modules:
-            kind = module["type"].rpartition(".")[2]
-            if kind == "Pooling":
-                pooling_config = files.read_json(f"{module['path']}/config.json", {})
-                modes = [_POOLING.get(key, key) for key, value in pooling_config.items() if "mode_" in key and value]
-                self._pooling = pooling_config.get("pooling_mode") or "+".join(modes)
-                if self.prefix and not pooling_config.get("include_prompt", True) and self._pooling == "mean":
-                    self._pooling = "mean without the prompt"
-            self._unit |= kind == "Normalize"
-            if kind not in ("Transformer", "Pooling", "Normalize") or self._pooling not in _POOLING.values():
-                raise InputError(
-                    f"model {self.name!r} ends with {kind} ({self._pooling}), which ddjax does not know; it knows "
-                    f"Pooling ({', '.join(_POOLING.values())}) and Normalize"
-                )
+        self._pooling, self._unit = read_pooling(self.name, files)
+        if origin.prefix is None:
+            self.prefix, self._text_options = read_text_options(self.name, files)
+            if not self.prefix and _E5.fullmatch(Path(self.name).name):
+                self.prefix = _E5_PREFIX
+        else:
+            self.prefix = origin.prefix
+        stated = files.read_json(TRANSFORMER_FILE, {}).get("max_seq_length") or _NO_LIMIT
+        tokens = self._text_options.max_length or self.tokenizer.model_max_length
+        self.longest = int(min(stated, tokens, self._count_positions()))
+        if self._text_options.lowercases:
+            backend = self.tokenizer.backend_tokenizer
+            steps = [] if backend.normalizer is None else [backend.normalizer]
+            backend.normalizer = normalizers.Sequence([normalizers.Lowercase(), *steps])
+        self._unpooled = 0 if self._text_options.pools_prefix else self._count_prefix_tokens()
+
+    def _count_positions(self) -> int:
+        """Return the number of tokens for which the model has positions; XLNet states −1, and T5 states nothing."""
+        positions = getattr(self.network.config, "max_position_embeddings", None) or -1
+        if positions < 0:
+            return _NO_LIMIT
+        table = getattr(getattr(self.network, "embeddings", None), "position_embeddings", None)
+        padding = getattr(table, "padding_idx", None)
+        return positions if padding is None else positions - padding - 1  # RoBERTa counts from behind its padding
+
+    def _count_prefix_tokens(self) -> int:
+        """Count the tokens that precede a text, as sentence-transformers does; without a prefix, all are pooled."""
+        if not self.prefix:
+            return 0
+        ids = self.tokenizer(self.prefix)["input_ids"]
+        return len(ids) - 1 if ids[-1] in self.tokenizer.all_special_ids else len(ids)
 
     @property
     def width(self) -> int:
@@ -252,7 +263,7 @@ class Pretrained:
 
     def _tokens(self, texts: Sequence[str]) -> Any:
         tokens = self._tokenize(texts, truncation=True, max_length=self.longest)
-        length = max(1, *map(len, tokens["input_ids"]))  # a model fails for a batch without any token
+        length = max(self._unpooled + 1, *map(len, tokens["input_ids"]))  # the pooling needs at least one position
         return self.tokenizer.pad(tokens, padding="max_length", max_length=length, return_tensors="pt")
 
     def _pixels(self, images: Sequence[np.ndarray]) -> Any:
@@ -271,10 +282,12 @@ class Pretrained:
             return outputs.last_hidden_state[:, 0] if vectors is None else vectors.flatten(1)
         hidden = outputs.last_hidden_state
         mask = inputs["attention_mask"]
-        if self._pooling == "cls":
-            return hidden[:, 0]
         if self._pooling == "lasttoken":
             return hidden[range(len(hidden)), mask.sum(1) - 1]
+        if self._unpooled:
+            hidden, mask = hidden[:, self._unpooled :], mask[:, self._unpooled :]
+        if self._pooling == "cls":
+            return hidden[:, 0]
         return (hidden * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)
 
     def _of_sounds(self, clips: Sequence[np.ndarray], sample_rate: int, device: Any) -> Any:

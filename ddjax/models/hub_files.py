@@ -12,6 +12,20 @@ from ddjax.backend.contexts import set_temporarily
 from ddjax.errors import InputError, missing_file_error
 
 
+class TextOptions(NamedTuple):
+    """How a pretrained model treats texts.
+
+    Attributes:
+      lowercases: whether texts are converted to lower case before the tokenizer's own steps.
+      pools_prefix: whether the pooling includes the tokens of the prefix.
+      max_length: number of tokens that replaces the tokenizer's limit; 0 keeps that limit.
+    """
+
+    lowercases: bool = False
+    pools_prefix: bool = True
+    max_length: int = 0
+
+
 class Origin(NamedTuple):
     """Location and version of a pretrained model, which a run records so that it can load the same model again.
 
@@ -20,9 +34,10 @@ class Origin(NamedTuple):
       revision: commit on the hub; empty for a folder, or for the newest commit.
       digests: `(file name, hash)` pairs for the files of the model's configuration, tokenizer and preprocessing; empty
         if the hashes are not known.
-      prefix: text that precedes each input text; `None` to use the model's default prefix.
+      prefix: text that precedes each input text; `None` to take it and `text_options` from the model's files.
       stated_colors: whether fine-tuning normalizes colors only by the mean and the standard deviation that the image
         processor states, instead of measuring what the processor does.
+      text_options: how the model treats texts.
     """
 
     place: str
@@ -30,6 +45,7 @@ class Origin(NamedTuple):
     digests: tuple[tuple[str, str], ...] = ()
     prefix: str | None = None
     stated_colors: bool = False
+    text_options: TextOptions = TextOptions()
 
 
 _pinned: contextvars.ContextVar[Mapping[str, Origin]] = contextvars.ContextVar("pinned")
@@ -118,15 +134,15 @@ class ModelFiles:
     def verify(self, files: Iterable[str]) -> tuple[tuple[str, str], ...]:
         """Check that the model's files are unchanged, and return their `(file name, hash)` pairs.
 
-        The check covers `files` and the files read so far. The check is skipped if the model's `Origin` records a Hub
-        commit, because the files of a commit cannot change.
+        The check covers `files`, the files read so far and the recorded ones. It is skipped if the model's `Origin`
+        records a Hub commit, because the files of a commit cannot change.
 
         Raises:
           InputError: a file was changed, added or removed since the model's `Origin` recorded the hashes.
         """
         if self._origin.revision and self._origin.digests:  # a commit never changes
             return self._origin.digests
-        paths = {file: self._folder / file for file in sorted({*files, *self._names})}
+        paths = {file: self._folder / file for file in sorted({*files, *self._names, *dict(self._origin.digests)})}
         digests = {file: _digest_file(path) for file, path in paths.items() if path.is_file()}
         recorded = dict(self._origin.digests) or digests
         if changed := sorted({file for file, _ in digests.items() ^ recorded.items()}):

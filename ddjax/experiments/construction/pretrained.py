@@ -8,7 +8,7 @@ from typing import Any
 from ddjax.errors import InputError
 from ddjax.experiments.options.settings import Settings
 from ddjax.models.hub import is_pretrained, load_pretrained
-from ddjax.models.hub_files import Origin, pin_origins, resolve_place
+from ddjax.models.hub_files import Origin, TextOptions, pin_origins, resolve_place
 from ddjax.registry import partition_spec
 
 
@@ -31,6 +31,7 @@ def use_recorded(config: Mapping[str, Any], places: Mapping[str, str]) -> Iterat
     origins = {}
     for name, record in config.get("data", {}).get("pretrained", {}).items():
         origin = Origin(**record | {"digests": tuple(record["digests"].items())})
+        origin = origin._replace(text_options=TextOptions(*origin.text_options))
         if name in places:
             origin = origin._replace(place=resolve_place(places[name]), revision="")
         elif not origin.revision and not Path(origin.place).is_dir() and Path(resolve_place(name)).is_dir():

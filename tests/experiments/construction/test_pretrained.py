@@ -125,7 +125,8 @@ def test_code_in_the_folder_of_a_model_is_not_executed(capsys):
 def test_texts_get_the_prefix_of_their_model(name, capsys):
     save_bert(name)
     if name == "./prompted":
-        Path(name, "modules.json").write_text(json.dumps([{"type": "models.Transformer", "path": ""}]), "utf-8")
+        modules = [{"type": "sentence_transformers.models.Transformer", "path": ""}]
+        Path(name, "modules.json").write_text(json.dumps(modules), "utf-8")
         prompts = {"prompts": {"query": "query: "}, "default_prompt_name": "query"}
         Path(name, "config_sentence_transformers.json").write_text(json.dumps(prompts), "utf-8")
     np.savez("long.npz", x_train=[*TEXTS, "very " * 5, "bad"], y_train=[0, 1, 0, 1], x_test=TEXTS, y_test=[0, 1])
