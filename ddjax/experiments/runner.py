@@ -146,7 +146,8 @@ class UndefinedScoreWarner(Callback):
         """Warn of the metrics that have undefined values for the first time."""
         if run.evaluation.round == 0 < run.experiment.settings.rounds:
             return
-        for name in sorted(run.evaluation.undefined.keys() - self._warned):
+        expected = {name for name, score in run.experiment.customization.scores if score.skips_padding}
+        for name in sorted(run.evaluation.undefined.keys() - self._warned - expected):
             self._warned.add(name)
             self._warn(f"the metric {name} is undefined (NaN) for some examples or devices, which its mean leaves out")
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ddjax.backend.memo import Identity
 from ddjax.backend.mistakes import restore_rank_promotion
@@ -19,6 +20,7 @@ from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION, Task, average_positions, map_positions
 from ddjax.models.packing import Packing
+from ddjax.models.parameters import by_name
 from ddjax.types import Device, Learner, PyTree
 
 TEST_MINIBATCH = 64  # examples that a loss of a whole minibatch gets in an evaluation
@@ -83,6 +85,9 @@ class Score(NamedTuple):
       takes_mask: whether it gets the keyword `mask`, `[B]` bool, which is false for padding.
       ignores_padding: whether a joint loss has been seen to leave the padding out.
       unpadded_sizes: sizes of the run's minibatches that never have padding.
+      target_scaling: offset and scale of each standardized target; `None` if the targets are as given.
+      skips_padding: whether the values are NaN at padded positions by design.
+      position_mask: layout of the packed inputs, and the name of the one that is 0 where the values do not count.
     """
 
     function: Identity
@@ -93,6 +98,9 @@ class Score(NamedTuple):
     takes_mask: bool = False
     ignores_padding: bool = False
     unpadded_sizes: tuple[int, ...] = ()
+    target_scaling: tuple[tuple[float, ...], tuple[float, ...]] | None = None
+    skips_padding: bool = False
+    position_mask: tuple[Packing, str] | None = None
 
     def compute_values(self, outputs: PyTree, y: Any, mask: jax.Array | None = None) -> Any:
         """Return the result of the user's function as it is."""
@@ -102,6 +110,13 @@ class Score(NamedTuple):
         targets = self.targets.unpack(y) if self.targets else y
         with restore_rank_promotion():
             return self.function.value(outputs, targets, **keywords)
+
+    def compute_metric(self, outputs: PyTree, y: Any) -> Any:
+        """Return `compute_values` for outputs and targets in the units of the dataset."""
+        if not self.target_scaling:
+            return self.compute_values(outputs, y)
+        offset, scale = np.array(self.target_scaling, y.dtype)[:, None]
+        return self.compute_values(outputs * scale + offset, y * scale + offset)
 
     def __call__(self, outputs: PyTree, y: jax.Array, mask: jax.Array | None = None) -> jax.Array:
         """Return the score `[B]` of each example; a scalar counts as the score of all examples."""
@@ -127,9 +142,13 @@ class Score(NamedTuple):
             "above 0, which needs no padding"
         )
 
-    def split_undefined(self, outputs: PyTree, y: jax.Array) -> tuple[jax.Array, jax.Array]:
+    def split_undefined(self, outputs: PyTree, examples: Labeled) -> tuple[jax.Array, jax.Array]:
         """Return each example's mean `[B]` with 0 in place of NaN, and the fraction `[B]` of NaN in its values."""
-        values = self.compute_values(outputs, y).astype(float).reshape(len(y), -1)
+        values = self.compute_metric(outputs, examples.y).astype(float)
+        if self.position_mask:
+            packing, name = self.position_mask
+            values = jnp.where(by_name(packing.unpack(examples.x))[name] != 0, values, jnp.nan)
+        values = values.reshape(len(examples), -1)
         is_undefined = jnp.isnan(values)
         return jnp.where(is_undefined, 0, values).mean(1), is_undefined.astype(float).mean(1)
 
@@ -185,7 +204,7 @@ def with_scores(learner: Learner, scores: Sequence[tuple[str, Score]], shape: tu
         outputs, decisions = learner.forward(device.params, examples.x)
         columns = [decisions, loss(outputs, examples.y)] if loss else [decisions]
         for metric in metrics.values():
-            columns += metric.split_undefined(outputs, examples.y)
+            columns += metric.split_undefined(outputs, examples)
         return jnp.column_stack(columns)
 
     def measure_ensemble(s: jax.Array, y: jax.Array) -> jax.Array:

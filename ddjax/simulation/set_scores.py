@@ -92,7 +92,7 @@ def _apply_function(name: str, score: Score, outputs: PyTree, y: np.ndarray, may
     try:
         if not score.is_numpy:
             return float(_compute_mean(score, outputs, y))
-        value = np.asarray(score.compute_values(jax.tree.map(np.array, outputs), y))
+        value = np.asarray(score.compute_metric(jax.tree.map(np.array, outputs), y))
     except Exception as error:  # of any type, from the user's code
         if may_fail and isinstance(error, ValueError):  # as scikit-learn's for a local test set that lacks a class
             return math.nan
@@ -107,7 +107,7 @@ def _apply_function(name: str, score: Score, outputs: PyTree, y: np.ndarray, may
 
 @functools.partial(jax.jit, static_argnums=0)
 def _compute_mean(score: Score, outputs: PyTree, y: jax.Array) -> jax.Array:
-    return jnp.nanmean(jnp.asarray(score.compute_values(outputs, y), float))
+    return jnp.nanmean(jnp.asarray(score.compute_metric(outputs, y), float))
 
 
 def _select_test_set(problem: Problem, ending: str) -> Any:

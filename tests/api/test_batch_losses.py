@@ -97,8 +97,15 @@ def test_what_cannot_serve_a_joint_function_is_refused(change, message, tmp_path
 def test_a_mean_does_not_hide_broadcasting_and_a_metric_may_need_many_examples():
     metrics = {"top": lambda f, y: y[jax.lax.top_k(f[:, 0], 20)[1]].mean()}
     settings = {"dataset": (MANY, MANY[:, 0]), "models": linen.Dense(1), "algorithm": "local", "devices": 2}
-    notes = build(**settings, loss=lambda f, y: ((f - y) ** 2).mean(), metrics=metrics).facts["notes"]
-    assert [note.split(" may broadcast")[0] for note in notes if "broadcast" in note] == ["the loss"]
+    with pytest.raises(ddjax.InputError, match="the loss broadcasts"):
+        build(**settings, loss=lambda f, y: ((f - y) ** 2).mean())
+    with pytest.raises(ddjax.InputError, match="the loss broadcasts"):
+        build(**settings | {"dataset": (MANY, {"t": MANY[:, :1]})}, loss=lambda f, y: ((f[:, 0] - y["t"]) ** 2).mean())
+
+    def ranking_loss(f, y):
+        return jnp.where(y[:, None] > y, jax.nn.softplus(f[:, 0] - f), 0).mean()
+
+    build(**settings, loss=ranking_loss, metrics=metrics)
 
 
 def test_joint_scores_follow_their_definitions_on_all_test_sets():
@@ -194,7 +201,7 @@ def test_distillation_of_named_logits_does_not_depend_on_the_length_of_the_paddi
     assert_close(short.models[0](TEXTS), softmax(Tagger().apply(short.variables(0), TEXTS)["logits"], -1))
     said = " ".join(capsys.readouterr().out.split())
     assert "sows balance" in said
-    assert "so it counts padding" in said
+    assert "the accuracy leaves out the label 0" in said
 
 
 def test_the_soft_decisions_of_each_position_have_the_temperature():

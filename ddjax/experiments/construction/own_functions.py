@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.memo import Identity
 from ddjax.backend.mistakes import allow_rank_promotion, explain_mistakes
 from ddjax.errors import InputError
 from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes, crop_outputs
@@ -103,18 +104,32 @@ def _takes_many_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> b
         return False
 
 
-def may_broadcast_pairs(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
-    """Return whether a function of outputs `[B, 1]` and targets `[B]` combines arrays of different ranks."""
-    targets = score.targets.unpack(y[:1]) if score.targets else y[:1]
-    has_one_column = getattr(shapes.small, "shape", ()) == (TRACED_BATCH, 1)
-    if score.is_numpy or not has_one_column or getattr(targets, "ndim", 0) != 1:
+def broadcasts_pairs(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
+    """Return whether a function broadcasts arguments `[B]` against arguments `[B, 1]`.
+
+    It then combines arrays of different ranks, but does not if the arguments `[B]` become `[B, 1]`, or if the targets
+    `[B, 1]` become `[B]`. A loss that forms pairs on purpose, as a ranking loss does, combines them in any case.
+    """
+    if score.is_numpy:
         return False
-    try:
-        with jax.numpy_rank_promotion("raise"), allow_rank_promotion():  # so only the user's function raises
-            _trace_with_size(score, shapes, y, LARGE_BATCH)
-    except ValueError:
+
+    def call_with_columns(*arguments: Any, **keywords: Any) -> Any:
+        columns = jax.tree.map(lambda leaf: leaf[:, None] if leaf.ndim == 1 else leaf, (arguments, keywords))
+        return score.function.value(*columns[0], **columns[1])
+
+    def call_with_flat_targets(outputs: PyTree, targets: PyTree, **keywords: Any) -> Any:
+        flat = jax.tree.map(lambda leaf: leaf[:, 0] if leaf.shape[1:] == (1,) else leaf, targets)
+        return score.function.value(outputs, flat, **keywords)
+
+    def keeps_ranks(function: Callable) -> bool:
+        try:
+            with jax.numpy_rank_promotion("raise"), allow_rank_promotion():  # so only the user's function raises
+                _trace_with_size(score._replace(function=Identity(function)), shapes, y, LARGE_BATCH)
+        except Exception:  # of any type, from the user's code
+            return False
         return True
-    return False
+
+    return not keeps_ranks(score.function.value) and any(map(keeps_ranks, (call_with_columns, call_with_flat_targets)))
 
 
 def _couples_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:

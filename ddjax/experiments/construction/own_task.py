@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -14,19 +14,20 @@ from ddjax.backend.memo import Identity, compute_once
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
-from ddjax.experiments.construction.own_functions import examine_function, examine_loss, may_broadcast_pairs
+from ddjax.experiments.construction.own_functions import broadcasts_pairs, examine_function, examine_loss
 from ddjax.experiments.options.functions import find_loss, find_metrics
 from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.experiments.options.resolution import learns_from_reference, resolve_settings
 from ddjax.experiments.options.settings import Settings
+from ddjax.learning.accuracy import align_with_loss, make_accuracy
 from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes
-from ddjax.learning.own_loss import JOINT_LOSS, TEST_MINIBATCH, Metric, Score
+from ddjax.learning.own_loss import JOINT_LOSS, TEST_MINIBATCH, Score
 from ddjax.learning.pure_model import NEEDS_ONE_ARRAY, make_pure_model, select_logits
 from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION, infer_task
 from ddjax.models.build import Constructor
 from ddjax.models.flax.examination import TRACED_BATCH, format_arrays
 from ddjax.models.packing import Packing
-from ddjax.types import Problem, PyTree, working_dtype
+from ddjax.types import Problem, working_dtype
 
 
 def attach_own_task(
@@ -51,11 +52,13 @@ def attach_own_task(
         return problem, custom
     models = build_models(custom)
     returned = [describe_outputs(model, problem, facts["outputs"], bool(loss)) for model in models]
+    has_accuracy = False
+    position_mask = ""
     if loss:
-        problem = _interpret_outputs(settings, problem, facts, [modes[0] for modes in returned], metrics)
-        _check_position_mask(settings, facts)
-    elif facts["task"] == "regression":
-        _check_regression_metrics(facts, metrics)
+        problem, has_accuracy = _interpret_outputs(settings, problem, facts, [modes[0] for modes in returned])
+        position_mask = _choose_position_mask(settings, facts)
+    elif facts["task"] == "regression" and REGRESSION.metric in metrics:
+        raise InputError(f"a regression always reports {REGRESSION.metric}; give your metric another name")
     targets = _find_packing(facts)
     y = np.asarray(problem.y)
     scores = {}
@@ -68,14 +71,18 @@ def attach_own_task(
         scores[name] = Score(Identity(metric.function), targets, is_numpy=metric.numpy)
         for outputs, *_ in returned:
             scores[name] = _examine_once(partial(examine_function, f"the metric {name}"), scores[name], outputs, y)
-    for name, score in scores.items():
-        if score.is_joint and may_broadcast_pairs(score, returned[0][0], y):  # a mean hides the shape `[B, B]`
-            function = "the loss" if name == OWN_TASK.metric else f"the metric {name}"
-            _add_note(facts, f"{function} may broadcast the outputs [B, 1] against the targets [B]; use outputs[:, 0]")
+    _refuse_broadcasting(scores, returned[0][0], y)
+    if has_accuracy and CLASSIFICATION.metric not in metrics:
+        scores |= _make_accuracy_score(scores[OWN_TASK.metric], returned[0][0], y, facts, position_mask)
+    if not loss and facts["task"] == "regression":
+        scores = _restore_target_units(scores, facts["standardized"]["targets"])
     main = scores.get(infer_task(problem.y).metric)
     if settings.personal_steps and main and main.is_joint:
         raise InputError("--personal_steps needs a main score that treats each example alone; leave it out")
-    custom = Customization.from_metadata(facts)._replace(position_mask=settings.position_mask)
+    custom = Customization.from_metadata(facts)
+    if position_mask and (settings.position_mask or learns_from_reference(resolve_settings(settings).entry)):
+        custom = custom._replace(position_mask=position_mask)
+        _add_note(facts, f"distillation leaves out the positions at which {position_mask} is 0")
     return problem, custom._replace(loss=scores.get(OWN_TASK.metric), scores=tuple(scores.items()))
 
 
@@ -107,16 +114,50 @@ def _fit_joint_loss(settings: Settings, problem: Problem, facts: Any, loss: Scor
     return loss._replace(unpadded_sizes=tuple(sizes))
 
 
-def _check_regression_metrics(facts: Any, metrics: dict[str, Metric]) -> None:
-    if REGRESSION.metric in metrics:
-        raise InputError(f"a regression always reports {REGRESSION.metric}; give your metric another name")
-    if facts["standardized"]["targets"]["how"] != "none":
-        remedy = "for the original units, set --standardize=none or give your own --loss"
-        _add_note(facts, f"your metrics get standardized predictions and targets; {remedy}")
+def _refuse_broadcasting(scores: Mapping[str, Score], outputs: OutputShapes, y: np.ndarray) -> None:
+    for name, score in scores.items():
+        if score.is_joint and broadcasts_pairs(score, outputs, y):  # a mean hides the shape `[B, B]`
+            function = "the loss" if name == OWN_TASK.metric else f"the metric {name}"
+            raise InputError(
+                f"{function} broadcasts an array [B, 1] against an array [B], which compares all pairs of examples; "
+                "remove the last axis, as in outputs[:, 0], or ask for pairs with y[None, :]"
+            )
 
 
-def _check_position_mask(settings: Settings, facts: Any) -> None:
-    """Refuse a `position_mask` that does not fit the outputs, and note an `attention_mask` that goes unused."""
+def _make_accuracy_score(
+    loss: Score, outputs: OutputShapes, y: np.ndarray, facts: Any, position_mask: str
+) -> dict[str, Score]:
+    """Return the accuracy under its name; the result is empty if it is unknown which label belongs to an output."""
+    has_positions = len(facts["own_loss"]["shape"]) > 1
+    alignment = align_with_loss(loss, outputs, y) if has_positions else (0, ())
+    if alignment is None:
+        _add_note(facts, "there is no accuracy, because the loss does not score each position against its label")
+        return {}
+    shift, padding = alignment
+    if shift:
+        _add_note(facts, "like the loss, the accuracy compares each output with the label at the next position")
+    if padding:
+        _add_note(facts, f"like the loss, the accuracy leaves out the label {' and '.join(map(str, padding))}")
+    score = Score(Identity(make_accuracy(shift, padding)), loss.targets, skips_padding=True)
+    score = _examine_once(partial(examine_function, "the accuracy"), score, outputs, y)
+    if position_mask:
+        score = score._replace(position_mask=(Packing.from_json(facts["inputs"][INPUT_FIELDS]), position_mask))
+    return {CLASSIFICATION.metric: score}
+
+
+def _restore_target_units(scores: dict[str, Score], scaling: Mapping[str, Any]) -> dict[str, Score]:
+    if scaling["how"] == "none":
+        return scores
+    moments = tuple(scaling["offset"]), tuple(scaling["scale"])
+    return {name: score._replace(target_scaling=moments) for name, score in scores.items()}
+
+
+def _choose_position_mask(settings: Settings, facts: Any) -> str:
+    """Return the name of the input that is 0 at padded positions, which is `attention_mask` by default.
+
+    Raises:
+      InputError: the given name does not fit the outputs.
+    """
     positions = (facts["own_loss"]["shape"] or [])[:-1]
     fields = facts["inputs"].get(INPUT_FIELDS, ())
     names = [".".join(field["path"]) for field in fields if positions and field["shape"] == positions]
@@ -125,12 +166,8 @@ def _check_position_mask(settings: Settings, facts: Any) -> None:
             f"--position_mask={settings.position_mask} must name an input [B, …] for the outputs [B, …, K]; the inputs "
             f"of this shape are: {', '.join(names) or 'none'}"
         )
-    entry = resolve_settings(settings).entry
-    if "attention_mask" in names and not settings.position_mask and learns_from_reference(entry):
-        remedy = "--position_mask=attention_mask leaves them out"
-        if "position_mask" not in entry.names:
-            remedy = "it cannot use attention_mask"
-        _add_note(facts, f"{settings.algorithm} also learns from padded positions; {remedy}")
+    name = settings.position_mask or "attention_mask"
+    return name if name in names else ""
 
 
 def _check_settings(settings: Settings, facts: Any) -> None:
@@ -177,9 +214,9 @@ def _find_packing(facts: Any) -> Packing | None:
 
 
 def _interpret_outputs(
-    settings: Settings, problem: Problem, facts: Any, returned: list[OutputShapes], metrics: dict[str, Metric]
-) -> Problem:
-    """Record what the outputs are, and add the accuracy to the `metrics` if it needs a function."""
+    settings: Settings, problem: Problem, facts: Any, returned: list[OutputShapes]
+) -> tuple[Problem, bool]:
+    """Record what the outputs are; also return whether they have an accuracy that needs a function."""
     distills = learns_from_reference(resolve_settings(settings).entry)
     has_other_outputs = distills and any(select_logits(outputs.small) is not outputs.small for outputs in returned)
     if has_other_outputs:
@@ -205,23 +242,15 @@ def _interpret_outputs(
         if labels.max() >= shape[-1] and not settings.task:
             mismatch = f"the targets reach {labels.max()}, but the outputs are taken for logits of {shape[-1]} classes"
             _add_note(facts, f"{mismatch}; if they are plain values, set --task=regression")
-        if has_accuracy and labels.ndim > 1 and CLASSIFICATION.metric not in metrics:
-            _add_note(
-                facts,
-                "accuracy compares the output and the target at each position, so it counts padding, and is wrong if "
-                "your loss shifts the labels; a metric named accuracy replaces it",
-            )
     # With other outputs, the main score is the test loss, as it is for the algorithms that do not distill.
     if facts["task"] == "classification" and has_accuracy and not has_other_outputs:
-        return problem
-    if has_accuracy:
-        metrics.setdefault(CLASSIFICATION.metric, Metric(_is_correct))
+        return problem, False
     if facts["task"] != "classification":
-        return problem
+        return problem, has_accuracy
     packing = Packing.from_examples(np.asarray(problem.y))
     facts["task"] = "own"
     facts["inputs"] = {**facts["inputs"], TARGET_FIELDS: packing.to_json()}
-    return _pack_labels(problem, packing)
+    return _pack_labels(problem, packing), has_accuracy
 
 
 def _find_common_shape(returned: list[OutputShapes]) -> tuple[int, ...] | None:
@@ -238,10 +267,6 @@ def _find_labels(problem: Problem, facts: Any, shape: tuple[int, ...] | None) ->
     if packing := _find_packing(facts):
         y = packing.unpack(y)
     return y if isinstance(y, np.ndarray) and y.dtype.kind in "iu" and y.shape[1:] == shape[:-1] else None
-
-
-def _is_correct(outputs: PyTree, y: jax.Array) -> jax.Array:
-    return select_logits(outputs).argmax(-1) == y
 
 
 def _pack_labels(problem: Problem, packing: Packing) -> Problem:
