@@ -2,6 +2,7 @@
 
 import dataclasses
 import inspect
+import itertools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ import jax.numpy as jnp
 from ddjax.backend.eager import is_eager
 from ddjax.backend.mistakes import is_users_file, locate_function
 from ddjax.backend.precision import with_full_precision
-from ddjax.errors import InputError, warn_user
+from ddjax.errors import InputError
 from ddjax.phrases import format_count
 from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
 from ddjax.types import Problem, PyTree
@@ -209,9 +210,10 @@ class Hooks(NamedTuple):
         result = hook(*arguments, **options)
         changed = [variable for variable, value in _record_variables(hook).items() if before.get(variable) != value]
         if changed and name != "init":
-            warn_user(
-                f"{locate_function(hook)}: the hook {name} changes the Python variable `{changed[0]}`, but JAX calls "
-                "it only while it compiles; use the parameter `round`, or the state that the hook init creates"
+            raise self.refuse(
+                name,
+                f"changes the Python variable `{changed[0]}`, but JAX calls it only while it compiles; use the "
+                "parameter `round`, or the state that the hook init creates",
             )
         return result
 
@@ -362,6 +364,6 @@ def _record_variables(hook: Callable) -> dict[str, Any]:
             items = list(value)
         else:
             items = [value]
-        return [repr(item) if isinstance(item, int | float) else id(item) for item in items]
+        return [repr(item) if isinstance(item, int | float | itertools.count) else id(item) for item in items]
 
     return {name: summarize(value) for name, value in variables.items()}

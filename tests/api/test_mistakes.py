@@ -77,7 +77,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.filterwarnings("ignore:.*changes the Python variable")
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_gets_one_line_with_its_place_and_its_remedy(mistake):
     name, hook, remedy = MISTAKES[mistake]
@@ -99,7 +98,7 @@ def test_a_loss_of_pytorch_is_explained(way):
         build(**SMALL)
 
 
-def test_a_counter_that_changes_nothing_yet_is_reported():
+def test_a_counter_that_changes_nothing_yet_is_refused():
     rounds = []
 
     def aggregate(uploads):
@@ -107,7 +106,7 @@ def test_a_counter_that_changes_nothing_yet_is_reported():
         return uploads.weights if len(rounds) < 100 else uploads.answered
 
     register(aggregate=aggregate)
-    with pytest.warns(UserWarning, match="changes the Python variable `rounds`"):
+    with pytest.raises(ddjax.InputError, match="changes the Python variable `rounds`"):
         build(**SMALL)
 
 

@@ -42,10 +42,8 @@ def test_the_default_filter_shows_a_warning_once_for_one_line():
 
 
 def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
-    rounds = []
-
     def aggregate(uploads):
-        rounds.append(1)
+        warn_user("from a hook")
         return Weights(uploads.weights)
 
     counting = FEDERATED("counting", lambda models: build_fedavg(models, "counting", Variant(aggregate=aggregate)))
@@ -53,7 +51,7 @@ def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
         warnings.simplefilter("always")
         line = current_line()
         ddjax.sweep(**WEAK, algorithm=["distillation", counting])
-    for words in ("weak setting", "changes the Python variable"):
+    for words in ("weak setting", "from a hook"):
         assert {*locate(caught, words)} == {(__file__, line + 1)}
 
 

@@ -290,10 +290,10 @@ def test_other_sources_serve_as_reference_set_and_extra_test(folder, tmp_path):
     in_order(*(np.c_[np.asarray(x)[:, 0, 0], y] for x, y in (problem.extra_test, (problem.x_test, problem.y_test))))
 
 
-def test_parquet_that_lacks_examples_is_read_with_a_warning(tmp_path):
+def test_parquet_that_lacks_examples_is_refused(tmp_path):
     tfds.core.file_adapters.ParquetFileAdapter.write_examples(tmp_path / "shard", [(0, b"x")] * 140)
-    with pytest.warns(UserWarning, match="lack examples"):
-        assert len([*read_records(tmp_path / "shard", 240, "parquet")]) == 140
+    with pytest.raises(InputError, match="lack examples"):
+        [*read_records(tmp_path / "shard", 240, "parquet")]
 
 
 def test_a_feature_is_no_group_of_the_features_that_begin_with_its_name():

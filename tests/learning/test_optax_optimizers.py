@@ -32,7 +32,7 @@ WRAPPED = {
     "sam": lambda: contrib.sam(optax.sgd(RATE), optax.chain(contrib.normalize(), optax.sgd(0.1))),
     "mechanize": lambda: contrib.mechanize(optax.sgd(RATE)),
 }
-CONTRIBUTED = "acprop ademamix adopt dadapt_adamw dog dowg muon prodigy schedule_free_adamw schedule_free_sgd"
+CONTRIBUTED = "acprop ademamix adopt dadapt_adamw dog dowg muon prodigy"
 WRAPPED |= {name: functools.partial(getattr(contrib, name), RATE) for name in CONTRIBUTED.split()}
 WRAPPED |= {name: functools.partial(entry.build, RATE) for name, entry in OPTIMIZERS.own.items()}
 WRAPPED["fromage"] = lambda: optax.fromage(0.1)  # in Optax 0.2.6, the schedule of its weight decay stands still
@@ -134,3 +134,9 @@ def test_a_schedule_of_rounds_counts_rounds_inside_multisteps():
 def test_what_would_differ_from_a_plain_loop_is_refused(optimizer, settings, reason):
     with pytest.raises(InputError, match=reason):
         train(optimizer, **settings)
+
+
+@pytest.mark.parametrize("setting", ["optimizer", "server_optimizer"])
+def test_a_schedule_free_optimizer_is_refused(setting):
+    with pytest.raises(InputError, match="schedule-free"):
+        train(**{"optimizer": "sgd", setting: contrib.schedule_free_sgd(RATE)})

@@ -96,8 +96,6 @@ def check_state(
     settings, state, notes = resolved.settings, population.shapes[0].optimizer, []
     if find_states(state, optax.AddNoiseState):
         notes.append("the optimizer adds the same noise on all devices; --gradient_noise adds independent noise")
-    if find_states(state, optax.contrib.ScheduleFreeState):
-        notes.append("the scores are those of the parameters in training, not of optax's schedule_free_eval_params")
     cycles = find_states(state, *_CYCLES)
     skipping = find_states(state, optax.MultiStepsState, *SKIPPING)
     varies = settings.learning_rate_schedule != "constant" or settings.learning_rate_warmup > 0
@@ -152,7 +150,12 @@ def _refusing(setting: str) -> Iterator[None]:
 @restore_rank_promotion()
 def _trace_step(learner: Learner, restart: Callable, update: Callable) -> None:
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
-    jax.eval_shape(lambda params: update(restart(params), params), params)
+    device = jax.eval_shape(lambda params: update(restart(params), params), params)
+    if find_states(device.optimizer, optax.contrib.ScheduleFreeState):
+        raise InputError(
+            "a schedule-free optimizer must be evaluated with other parameters than it trains, but devices have only "
+            "one set; use its base optimizer, such as adamw, with --learning_rate_schedule=cosine"
+        )
 
 
 def _completes_update(learner: Learner, steps: int) -> bool:

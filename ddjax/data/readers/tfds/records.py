@@ -4,7 +4,7 @@ import struct
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from ddjax.errors import InputError, warn_user
+from ddjax.errors import InputError
 
 _HEADER = struct.Struct("<QI")  # the length of a record, and the checksum of that length
 _BATCH = 256  # records
@@ -28,11 +28,11 @@ def read_records(path: Path, count: int, file_format: str) -> Iterator[bytes]:
     except (OSError, ValueError, KeyError, RuntimeError) as error:
         raise damaged_shard_error(path, " ".join(str(error).split())[:200]) from None
     if file_format == "parquet" and _PARQUET_BATCH <= count - remaining < count:
-        warn_user(
-            f"the Parquet files in {path.parent} lack examples, which a fault of TFDS has left out; to train on all "
-            "examples, prepare the dataset as TFRecord or ArrayRecord"
+        raise InputError(
+            f"the Parquet files in {path.parent} lack examples, which a fault of TFDS has left out; prepare the "
+            "dataset as TFRecord or ArrayRecord"
         )
-    elif remaining:
+    if remaining:
         raise damaged_shard_error(path, f"it has {count - remaining:,} instead of {count:,} records")
 
 
