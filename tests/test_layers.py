@@ -15,7 +15,7 @@ PACKAGE = Path(ddjax.__file__).parent
 TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing imports
 # Subpackages and top-level modules. Those on one line may import one another.
 LAYERS = (
-    ("types", "errors", "registry", "text_files", "commands", "phrases", "ordering", "pickles", "version"),
+    ("types", "errors", "registry", "text_files", "commands", "phrases", "ordering", "pickles", "version", "limits"),
     ("stacked", "schedules"),
     ("backend",),
     ("networks", "mixing", "models"),

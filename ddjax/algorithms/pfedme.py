@@ -7,6 +7,7 @@ from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.variants import Update, Uploads, Variant
 from ddjax.errors import check_number
 from ddjax.learning import LocalStep, Population
+from ddjax.limits import MOST_STEPS
 from ddjax.mixing import Compressor
 from ddjax.registry import Argument, integer_in_range, number_in_range
 from ddjax.stacked import fill_missing, replicate_tree, scale, subtract, weighted_sum, without_statistics
@@ -76,7 +77,7 @@ def pfedme(
 
 _ARGUMENTS = (
     Argument("LAMBDA", number_in_range(0, positive=True), optional=True),
-    Argument("STEPS", integer_in_range(1), optional=True),
+    Argument("STEPS", integer_in_range(1, MOST_STEPS), optional=True),
     Argument("RATE", number_in_range(0, positive=True), optional=True),
 )
 ALGORITHMS.add(

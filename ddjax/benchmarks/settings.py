@@ -14,6 +14,7 @@ from ddjax.experiments.options.extensions import include_files
 from ddjax.experiments.options.fields import Field, setting
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
+from ddjax.limits import MOST_ITEMS
 from ddjax.models import MODELS, parse_models
 from ddjax.models.modules import is_converted
 from ddjax.networks import TOPOLOGIES
@@ -51,7 +52,7 @@ class BenchmarkSettings:
         64, f"Reference examples per distillation round, fewer than {REFERENCE_SIZE}."
     )
     examples_per_device: int = _measurement(PRIVATE_EXAMPLES, "Private examples per device.", minimum=1)
-    test_examples: int = _measurement(10_000, "Test examples per evaluation.", minimum=1)
+    test_examples: int = _measurement(10_000, "Test examples per evaluation.", minimum=1, maximum=MOST_ITEMS)
     baseline: str = _measurement(
         "",
         "Programs to compare with: torch (a loop over devices), torch_batched (stacked by hand; only linear and mlp), "
@@ -209,6 +210,6 @@ def parse_targets(settings: BenchmarkSettings, flag_names: Collection[str]) -> l
 
 def _parse_counts(settings: BenchmarkSettings, name: str) -> list[int]:
     text = getattr(settings, name)
-    if not all(part.isdecimal() and 0 < int(part) < 2**31 for part in text.split(",")):
-        raise InputError(f"--{name} takes positive integers separated by commas, got {text!r}")
+    if not all(part.isdecimal() and 0 < int(part) <= MOST_ITEMS for part in text.split(",")):
+        raise InputError(f"--{name} takes positive integers separated by commas, up to {MOST_ITEMS:,}, got {text!r}")
     return [int(part) for part in text.split(",")]

@@ -10,6 +10,7 @@ import random
 import networkx as nx
 
 from ddjax.errors import InputError
+from ddjax.limits import check_links
 from ddjax.networks.graph_files import read_edge_list, read_graph
 from ddjax.networks.numbering import add_note
 
@@ -50,6 +51,7 @@ def binary_tree(n: int, seed: int) -> nx.Graph:
 
 def complete(n: int, seed: int) -> nx.Graph:
     """Link each device to every other device."""
+    check_links(n * (n - 1))
     return nx.complete_graph(n)
 
 
@@ -98,6 +100,7 @@ def hypercube(n: int, seed: int) -> nx.Graph:
 
 def erdos_renyi(n: int, seed: int, p: float) -> nx.Graph:
     """Draw a graph in which each link exists with probability `p`."""
+    check_links(p * n * (n - 1))
     # The plain generator takes N²/2 steps, too many for a large graph or for many draws. From the same seed, the fast
     # one draws another graph.
     is_plain = n <= 2000 and seed < SEED_STRIDE
@@ -106,6 +109,7 @@ def erdos_renyi(n: int, seed: int, p: float) -> nx.Graph:
 
 def watts_strogatz(n: int, seed: int, k: int, p: float) -> nx.Graph:
     """Make a ring in which each device has `k` neighbours, and rewire each link with probability `p`."""
+    check_links(n * min(k, n))
     graph = nx.watts_strogatz_graph(n, k, p, seed=seed)
     if k % 2 and k != n:
         add_note(graph, f"K is odd, so the ring has {k - 1} neighbours per device, as with K = {k - 1}")
@@ -116,11 +120,13 @@ def random_regular(n: int, seed: int, d: int) -> nx.Graph:
     """Draw a graph in which each device has `d` neighbours."""
     if d >= n:
         raise nx.NetworkXError(f"{d} neighbours need at least {d + 1} devices")
+    check_links(n * d)
     return nx.random_regular_graph(d, n, seed=seed)
 
 
 def barabasi_albert(n: int, seed: int, m: int) -> nx.Graph:
     """Draw a graph with hubs: each new device links to `m` earlier devices."""
+    check_links(2 * n * min(m, n))
     return nx.barabasi_albert_graph(n, m, seed=seed)
 
 
@@ -129,6 +135,7 @@ def random_geometric(n: int, seed: int, r: float) -> nx.Graph:
 
     If the graph is not connected, the positions are resampled, up to 100 times.
     """
+    check_links(min(1, math.pi * r * r) * n * (n - 1))
     rng = random.Random(seed)
     for draw in range(1, MOST_DRAWS + 1):
         if nx.is_connected(graph := nx.random_geometric_graph(n, r, seed=rng)):

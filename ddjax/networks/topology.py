@@ -17,6 +17,7 @@ import scipy.sparse
 from ddjax.backend.exclusive import run_exclusively
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.limits import MOST_DEVICES, check_count, check_links
 from ddjax.networks import spectrum
 from ddjax.networks.base_graph import base_graph
 from ddjax.networks.changing import Cycle, ErdosRenyi, Relabeled
@@ -164,6 +165,7 @@ def build_requested_topology(spec: str, request: Request) -> Topology:
     """Do what `build_topology` does, with all options in one object."""
     if request.devices < 1:
         raise InputError(f"a topology needs at least one device, got {request.devices}")
+    check_count(request.devices, MOST_DEVICES, "devices", "lower --devices")
     if request.product and request.product not in PRODUCTS:
         raise unknown_name_error("mixing product", request.product, PRODUCTS)
     choice = TOPOLOGIES.parse(spec)
@@ -183,6 +185,7 @@ def build_requested_topology(spec: str, request: Request) -> Topology:
 
 def _build_complete(request: Request) -> Topology:
     """Build the complete graph from arrays; NetworkX would need Python objects for each of its `N²` links."""
+    check_links(request.devices * (request.devices - 1))
     links = scipy.sparse.csr_array(~np.eye(request.devices, dtype=bool), dtype=float)
     links.indices = links.indices.astype(np.int64)  # as from NetworkX; the digests of stored runs cover these arrays
     links.indptr = links.indptr.astype(np.int64)
@@ -197,7 +200,7 @@ def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
 
     This function avoids importing NetworkX, which takes half a second.
     """
-    if devices < 3 or (product and product not in PRODUCTS):
+    if not 3 <= devices <= MOST_DEVICES or (product and product not in PRODUCTS):
         return build_topology("ring", devices, "", 0, stochastic, product)
     offsets = [1 - devices, -1, 1, devices - 1]
     degrees = np.full(devices, 2.0)
@@ -363,6 +366,7 @@ def fresh_random_regular(request: Request, degree: int) -> Topology:
 
 def fresh_erdos_renyi(request: Request, probability: float) -> Topology:
     """Sample a new Erdős-Rényi graph in each round; each link exists with the given `probability`."""
+    check_links(request.devices * (request.devices - 1))  # each round draws a number for every pair
     weights = _drawn_weights(request)
     network = ErdosRenyi(np.float64(probability), request.devices)
     return Topology("", weights, network, network.sample_matrices(request.seed))

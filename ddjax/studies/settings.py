@@ -10,6 +10,7 @@ from ddjax.algorithms.registry import CONSENSUS, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import Field, Role, setting
 from ddjax.experiments.options.parameters import setting_fields
+from ddjax.limits import MOST_STEPS
 from ddjax.studies.rules import find_rules
 from ddjax.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings, list_fields
 from ddjax.theory.convergence import measure_averaging
@@ -58,6 +59,7 @@ class StudySettings:
         60,
         "Maximum number of measured rounds after round 0, which are evenly spaced on a logarithmic scale.",
         minimum=2,
+        maximum=MOST_STEPS,
     )
     window: str = _study(
         "",

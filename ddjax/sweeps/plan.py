@@ -44,6 +44,7 @@ from ddjax.experiments.options.titles import format_value
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, LISTED, SweepRun, hashed_run_name, used_values
 from ddjax.experiments.sweep_runs import split_copy as split_copy  # for the users of this module
 from ddjax.learning import TASKS
+from ddjax.limits import MOST_RUNS, check_count
 from ddjax.phrases import install_hint
 from ddjax.schedules import is_complete_schedule
 
@@ -289,13 +290,17 @@ def _expand_grids(
         for text in axis:
             fields[name].parse(text)
     claimed = _list_claimed_settings([shared, *(grid.lists for grid in grids)])
+    count = 0
     for grid in grids:
         lists = _merge_lists(shared, grid, fields)
         if "devices" not in lists and (size := find_common_size(lists.get("topology", ()))):
             lists = lists | {"devices": [str(size)]}  # also for the generated graphs with which a file is compared
         used = []
         with blaming(grid.name):
-            for point in itertools.product(*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]):
+            axes = [*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]]
+            count += math.prod(map(len, axes))
+            check_count(count, MOST_RUNS, "combinations of settings and seeds", "list fewer values or seeds")
+            for point in itertools.product(*axes):
                 texts = {name: text for part in point for name, text in part.items()}
                 values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 written = Settings(**common, **values)
@@ -419,10 +424,11 @@ def describe_formulas(runs: Sequence[SweepRun]) -> list[str]:
 def _expand_seeds(listed: list[str], count: int) -> list[str]:
     if count == 1:
         return listed
-    if len(listed) > 1 or not listed[0].isdecimal() or not 0 < count < 2**31:
+    if len(listed) > 1 or not listed[0].isdecimal() or count < 1:
         raise InputError(
             f"--seeds takes a positive number, and --seed then takes only the first seed, got {count} and {listed}"
         )
+    check_count(count, MOST_RUNS, "seeds", "lower --seeds")
     return [str(int(listed[0]) + number) for number in range(count)]
 
 

@@ -15,6 +15,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.options.fields import stored_name
 from ddjax.experiments.options.grids import list_assignments, split_grid
 from ddjax.experiments.options.presets import resolve_preset
+from ddjax.limits import MOST_FLAG_BYTES, MOST_FLAG_FILES, check_count
 from ddjax.text_files import read_text
 
 PUBLISHED = Path(__file__).parents[2] / "cli" / "published"  # flag files of ddjax, which are found by name
@@ -41,9 +42,10 @@ def expand_flag_files(arguments: Sequence[str]) -> list[str]:
     """Replace each `--flagfile=FILE` among the arguments of a command with the flags in the file.
 
     Raises:
-      InputError: a file cannot be read or includes itself, or one of its lines is not a flag.
+      InputError: a file cannot be read or includes itself, one of its lines is not a flag, or the files exceed the
+        limits on their number or size.
     """
-    return [*map(_by_stored_name, _expand_arguments(arguments, ()))]
+    return [*map(_by_stored_name, _expand_arguments(arguments, (), []))]
 
 
 def included_files(arguments: Sequence[str]) -> list[str]:
@@ -91,7 +93,7 @@ def bundled_flag_files() -> list[str]:
     return sorted(path.stem for path in PUBLISHED.glob("*.flags"))
 
 
-def _expand_arguments(arguments: Sequence[str], parents: tuple[Path, ...]) -> Iterator[str]:
+def _expand_arguments(arguments: Sequence[str], parents: tuple[Path, ...], sizes: list[int]) -> Iterator[str]:
     remainder = iter(arguments)
     for argument in remainder:
         name, equals, value = argument.partition("=")
@@ -99,13 +101,13 @@ def _expand_arguments(arguments: Sequence[str], parents: tuple[Path, ...]) -> It
             yield argument
             yield from remainder
         elif name in _NAMES:
-            yield from _read_flags(value if equals else next(remainder, ""), parents)
+            yield from _read_flags(value if equals else next(remainder, ""), parents, sizes)
         else:
             yield argument
 
 
-def _read_flags(name: str, parents: tuple[Path, ...]) -> Iterator[str]:
-    """Yield the flags of a file; `parents` holds the chain of files that include this file."""
+def _read_flags(name: str, parents: tuple[Path, ...], sizes: list[int]) -> Iterator[str]:
+    """Yield the flags of a file; `parents` holds the files that include it, and `sizes` the lengths of all so far."""
     name = name.strip()
     if not name:
         raise InputError("--flagfile needs a file, as in --flagfile=FILE")
@@ -120,15 +122,19 @@ def _read_flags(name: str, parents: tuple[Path, ...]) -> Iterator[str]:
         raise InputError(f"flag file {name!r} cannot be read: {reason}") from None
     if path in parents:
         raise InputError(f"flag file {name!r} includes itself")
+    text = read_text(str(path), "flag file", most=MOST_FLAG_BYTES, remedy="give fewer flags")
+    sizes.append(len(text))
+    check_count(len(sizes), MOST_FLAG_FILES, "flag files", "name each file only once")
+    check_count(sum(sizes), MOST_FLAG_BYTES, "characters in flag files", "give fewer flags")
     flags = []
-    for number, line in _logical_lines(read_text(str(path), "flag file")):
+    for number, line in _logical_lines(text):
         try:
             flags += _split_flags(line)
         except InputError as error:
             raise InputError(f"flag file {name!r}, line {number}: {error}") from None
     if path.parent == PUBLISHED.resolve():
         flags = resolve_preset(f"--flagfile={path.stem}", flags)
-    yield from _expand_arguments([_resolve_include(flag, path.parent) for flag in flags], (*parents, path))
+    yield from _expand_arguments([_resolve_include(flag, path.parent) for flag in flags], (*parents, path), sizes)
 
 
 def _resolve_include(flag: str, folder: Path) -> str:
