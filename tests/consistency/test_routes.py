@@ -46,7 +46,7 @@ def test_all_routes_agree_also_where_a_given_value_is_the_default(algorithm, mon
     for keywords in list_keywords(algorithm):
         keywords = {"algorithm": algorithm, **keywords}
         request = read_keywords(keywords, sweeping=True)
-        (run,) = plan_from_command_line(request, request.take(SweepSettings))
+        (run,) = plan_from_command_line(request, request.take(SweepSettings), print)
         expected = run.settings.values()
         del expected["include"]
         for route in routes:

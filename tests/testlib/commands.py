@@ -73,4 +73,4 @@ def sweep(*flags):
 def cells(*flags):
     """The cells that flags of sweep.py stand for."""
     given = parse_command_line(setting_fields(SweepSettings) | list_fields(), ["", *flags])
-    return plan_from_command_line(given, given.take(SweepSettings))
+    return plan_from_command_line(given, given.take(SweepSettings), print)
