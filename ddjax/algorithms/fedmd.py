@@ -68,14 +68,15 @@ def fedmd(
     check_number("pretraining_steps", pretraining_steps)
     check_number("warmup_steps", warmup_steps)
     single_step = dataclasses.replace(population, local_steps=1, local_epochs=0)
+    public_step = dataclasses.replace(single_step, shares_examples=True)
 
     def train_steps(
-        key: jax.Array, devices: tuple[Device, ...], problem: Problem, count: int
+        trainer: Population, key: jax.Array, devices: tuple[Device, ...], problem: Problem, count: int
     ) -> tuple[tuple[Device, ...], jax.Array]:
         """Train each device for `count` steps; return the devices and each device's summed loss `[N]`."""
 
         def step(devices: tuple[Device, ...], number: jax.Array):
-            devices, phase = single_step.train(jax.random.fold_in(key, number), jnp.int32(0), devices, problem)
+            devices, phase = trainer.train(jax.random.fold_in(key, number), jnp.int32(0), devices, problem)
             return devices, phase.loss
 
         devices, losses = jax.lax.scan(step, devices, jnp.arange(count))
@@ -91,10 +92,11 @@ def fedmd(
         loss = jnp.zeros(population.size)
         public_key, private_key = jax.random.split(key)
         if pretraining_steps:
-            devices, phase_loss = train_steps(public_key, devices, reference_as_private(problem), pretraining_steps)
+            public = reference_as_private(problem)
+            devices, phase_loss = train_steps(public_step, public_key, devices, public, pretraining_steps)
             loss += phase_loss
         if warmup_steps:
-            devices, phase_loss = train_steps(private_key, devices, problem, warmup_steps)
+            devices, phase_loss = train_steps(single_step, private_key, devices, problem, warmup_steps)
             loss += phase_loss
         return devices, loss, jnp.int32(pretraining_steps + warmup_steps)
 
@@ -104,7 +106,6 @@ def fedmd(
         return problem._replace(
             x=problem.reference,
             y=jnp.asarray(problem.reference_labels),
-            private_indices=jnp.broadcast_to(jnp.arange(size), (population.size, size)),
             private_counts=jnp.full(population.size, size),
         )
 

@@ -9,6 +9,7 @@ import numpy as np
 from ddjax.backend.memo import compute_once
 from ddjax.data.as_given import check_given_examples, holds_numbers, is_records, read_named_columns
 from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
+from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import NEXT_TOKEN, Targets, check_task, join_names, read_targets
 from ddjax.data.limits import check_memory
@@ -226,6 +227,8 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     source = dict(train.source) | ({"sample_rate": options.sample_rate} if options.sample_rate else {})
     rows = len(train.x) if np.ndim(train.x) else 0
     x_test = train.x if test is None else test.x
+    if test is not None:
+        check_encoders(test.path, identify_encoders(test.source), train.path, identify_encoders(train.source))
     if train.kind == "image files" and (options.image_size or not options.paths):
         files = (*train.x, *(() if test is None else x_test))
         decode = partial(decode_images, files, path, "", options.image_sides, options.default_image_size)

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.padding import pad_to_longest
 from ddjax.data.tabular.table import Table
@@ -145,10 +146,17 @@ def concatenate_examples(path: str, parts: Sequence[Examples]) -> Examples:
                 )
         return None if arrays[0] is None else np.concatenate(arrays)
 
-    if different := [part for part in parts if part.source != parts[0].source]:
-        raise InputError(f"{parts[0].path} and {different[0].path} differ in their sample rate, vocabulary or features")
+    for part in parts[1:]:
+        check_encoders(part.path, identify_encoders(part.source), parts[0].path, identify_encoders(parts[0].source))
+        if _describe_source(part) != _describe_source(parts[0]):
+            raise InputError(f"{parts[0].path} and {part.path} differ in their sample rate, vocabulary or features")
     files = [name for part in parts for name in part.files]
     return parts[0]._replace(path=path, x=join("x"), y=join("y"), owner=join("owner"), files=files)
+
+
+def _describe_source(examples: Examples) -> dict[str, Any]:
+    """Return the `source` without what differs between files of the same features, such as their raw size."""
+    return {**examples.source, "feature_extractor": identify_encoders(examples.source)}
 
 
 def _describe_content(array: Any) -> str:

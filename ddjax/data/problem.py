@@ -31,7 +31,7 @@ from ddjax.data.partitioning.validation import remove_examples, split_validation
 from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import truncate_evaluation_texts
 from ddjax.data.preprocessing.pixels import is_worth_keeping_bytes, keep_bytes
-from ddjax.data.preprocessing.scaling import Scaling, input_scaling, scaled_targets
+from ddjax.data.preprocessing.scaling import Scaling, check_inherited_scaling, input_scaling, scaled_targets
 from ddjax.data.preprocessing.tokens import ids_reader
 from ddjax.data.preprocessing.transform import Preprocessing
 from ddjax.data.preprocessing.typical import describe_typical
@@ -91,6 +91,7 @@ def make_problem(
     extra_test: Any = None,
     reading: ReadOptions = _DEFAULT_READING,
     privacy: str = "",
+    inherited_scaling: Scaling | None = None,
 ) -> Problem:
     """Divide a dataset among the devices of a communication graph.
 
@@ -146,6 +147,7 @@ def make_problem(
       reading: settings with which the dataset was read; a path in `extra_test` is read with the same settings.
       privacy: what differential privacy will protect: `example`, `client`, or nothing if empty. If it is set, scales,
         categories and medians come from the reference data, or else from a test set that has no owners.
+      inherited_scaling: scaling of the inputs with which loaded weights were trained; it replaces the fitted one.
 
     Raises:
       InputError: an argument is invalid or does not suit the dataset (see `prepare_problem`).
@@ -187,6 +189,7 @@ def make_problem(
         extra_test=extra_test,
         reading=reading,
         privacy=privacy,
+        inherited_scaling=inherited_scaling,
     )
     for mismatch in metadata["reference"].get("mismatches", ()):
         warn_user(mismatch)
@@ -303,7 +306,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     typical = _select_typical_inputs(dataset, reference_inputs[:0] if options.external else reference_inputs, private)
     if public is not None:
         typical = _select_typical_inputs(public, reference_inputs, np.arange(len(public.x_train)))
-    x_scaling, as_inputs = _fit_inputs(basis, typical, standardize)
+    x_scaling, as_inputs = _fit_inputs(basis, typical, standardize, options.inherited_scaling)
 
     # 5. Preprocess the examples, and assemble the problem.
     def prepare_rows(x: Any, rows: np.ndarray) -> Any:
@@ -487,14 +490,18 @@ def _draw_extra_test(options: SplitOptions, metadata: Metadata) -> tuple[np.ndar
 
 
 def _fit_inputs(
-    dataset: Dataset, typical: np.ndarray, standardize: str
+    dataset: Dataset, typical: np.ndarray, standardize: str, inherited: Scaling | None
 ) -> tuple[Scaling | None, Callable[[Any, np.ndarray], Any]]:
     """Return the scaling of the inputs, if they get one, and the function that prepares rows of them for models."""
     if dataset.tokens:
         return None, ids_reader(dataset, standardize)
-    if dataset.keeps_inputs and standardize in ("", "none"):
+    is_unscaled = inherited is None or inherited.how == "none"
+    if dataset.keeps_inputs and standardize in ("", "none") and is_unscaled:
         return None, lambda x, rows: x[rows]
     scaling = input_scaling(dataset, typical, standardize)
+    if inherited is not None:
+        check_inherited_scaling(inherited, scaling)
+        scaling = inherited
     return scaling, scaling.apply
 
 

@@ -152,24 +152,22 @@ class UndefinedScoreWarner(Callback):
             self._warn(f"the metric {name} is undefined (NaN) for some examples or devices, which its mean leaves out")
 
 
-class ScheduleWarner(Callback):
-    """Callback that passes a text to `warn` if a model that a user's algorithm steps by hand outruns its schedule."""
+class ScheduleGuard(Callback):
+    """Callback that refuses a user's algorithm if a model that it steps by hand outruns its learning rate schedule."""
 
-    def __init__(self, warn: Callable[[str], None]):
-        self._warn = warn
-
-    def on_training_end(self, run: RunState) -> None:
-        """Compare the counts of the schedules with the steps that the rounds allow."""
+    def on_evaluation(self, run: RunState) -> None:
+        """Compare the counts of the schedules with the steps that the rounds allow; raise `InputError` if ahead."""
         experiment = run.experiment
         entry, settings, _ = experiment.resolved
         is_constant = settings.learning_rate_schedule == "constant" and not settings.learning_rate_warmup
         if is_constant or ALGORITHMS.is_builtin(entry.name) or has_own_learning_rate(settings.optimizer):
             return
         steps = experiment.population.steps_per_round(experiment.problem.private_indices.shape[1])
+        allowed = 1.5 * max(run.evaluation.round, 1) * steps
         nodes = filter(is_schedule_state, jax.tree.leaves(run.snapshot.state, is_schedule_state))
-        if any(to_host(node.count).min() > 1.5 * run.evaluation.round * steps for node in nodes):
-            self._warn(
-                f"a model of {settings.algorithm} ran ahead of its learning rate schedule, which Learner.update "
+        if any(to_host(node.count).min() > allowed for node in nodes):
+            raise InputError(
+                f"a model of {settings.algorithm} runs ahead of its learning rate schedule, which Learner.update "
                 "advances with each step; take further steps with ddjax.learning.distill_on_reference"
             )
 

@@ -41,7 +41,7 @@ from ddjax.experiments.runner import (
     Run,
     RunState,
     SaveTimer,
-    ScheduleWarner,
+    ScheduleGuard,
     UndefinedScoreWarner,
 )
 from ddjax.experiments.stopwatch import Clock
@@ -163,7 +163,8 @@ def _open_and_train(
     with recorded_models(restore_saved_settings(settings, request.present - {*idle})) as settings:
         for name in unmet:
             if not getattr(settings, name):  # the stored run, which takes precedence over a flag file, lacks it
-                caller.warn(f"{settings.algorithm} cannot apply --{name}; the run continues without it, as it began")
+                remedy = f"--{name}={getattr(Settings, name)} continues the run as it began"
+                raise InputError(f"{settings.algorithm} cannot apply --{name}; {remedy}")
         if note := describe_default_weight(settings, request.present):
             caller.say(note)
         settings.check()
@@ -271,7 +272,7 @@ def _train(
     saver = Checkpointer(folder) if folder else None
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
     observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn)]
-    observers += [ScheduleWarner(caller.warn), CollapseWarner(caller.warn), *stored, *callbacks]
+    observers += [ScheduleGuard(), CollapseWarner(caller.warn), *stored, *callbacks]
     run = Run(experiment, observers, resume, earlier_rows, folder=path)
     try:
         summary = _run_to_end(run, saver, caller.interrupted)

@@ -119,7 +119,7 @@ class _DeviceInputs(NamedTuple):
     """Inputs of one device's local training in one round; inputs that are not needed are `None`."""
 
     number: jax.Array  # index of the device in the population
-    indices: jax.Array  # rows of the private examples, of which the first `size` are in use
+    indices: Any  # rows of the private examples, of which the first `size` are in use; `None` for all rows
     size: jax.Array
     targets: jax.Array | None
     correction: PyTree
@@ -162,6 +162,7 @@ class Population:
         applies. A run sets them for an algorithm that is registered with `FEDERATED`; treat the value as opaque.
       uniform_start: whether the estimates of the paper's distillation start uniform over the classes, as in a
         convergence study, instead of at each device's own first soft decision.
+      shares_examples: whether every device trains on all of `problem.x`, and not on its `private_indices`.
       sequential: whether devices train one at a time, whatever `Group.chunk` is. On a CPU, a device with few steps
         then does not wait for the others. Predictions stay vectorized.
 
@@ -181,6 +182,7 @@ class Population:
     heard: Callable[..., PyTree] = lambda key, round, x, reached, senders=None: x
     server_options: Any = dataclasses.field(default=None, kw_only=True, repr=False)
     uniform_start: bool = dataclasses.field(default=False, kw_only=True, repr=False)
+    shares_examples: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     sequential: bool = dataclasses.field(default=False, kw_only=True)
     _minibatch_bytes: int = dataclasses.field(default=0, kw_only=True, repr=False)  # if set, they limit a CPU's chunks
     # Groups, and the shapes that tracing has found for them in any population that differs only in hyperparameters.
@@ -345,6 +347,7 @@ class Population:
             population=self,
             learner=group.learner,
             most_steps=self.steps_per_round(problem.private_indices.shape[1]),
+            examples=len(problem.y) if self.shares_examples else 0,
             classes=self.outputs_count(problem) if group.learner.adjusts else 0,
             is_sporadic=network.training_rates is not None and targets is not None,
             correct=correct,
@@ -354,7 +357,7 @@ class Population:
         common_round, rounds = (None, round) if jnp.ndim(round) else (round, None)
         parts = _DeviceInputs(
             number=jnp.arange(self.size)[ids] if streams is None else streams,
-            indices=problem.private_indices[ids],
+            indices=None if self.shares_examples else problem.private_indices[ids],
             size=problem.private_counts[ids],
             targets=targets,
             correction=corrections,
@@ -453,6 +456,7 @@ class _DeviceTrainer(NamedTuple):
     population: Population
     learner: Learner
     most_steps: int  # length of the loop, which the device with the most examples needs
+    examples: int  # set only with `Population.shares_examples`
     classes: int  # set only with logit adjustment
     is_sporadic: bool  # whether devices send soft decisions even in rounds without a step
     correct: Correct | None
@@ -466,11 +470,14 @@ class _DeviceTrainer(NamedTuple):
         sizes = self.population.batch_size, self.population.local_epochs
 
         def draw(key: jax.Array, carry: tuple, number: jax.Array, indices: jax.Array, size: jax.Array) -> tuple:
-            sample = make_minibatch_sampler(jax.random.fold_in(key, number), indices, size, *sizes)
+            sample = make_minibatch_sampler(jax.random.fold_in(key, number), self._list_rows(indices), size, *sizes)
             return carry, jax.vmap(sample)(jnp.arange(self.most_steps))
 
         _, minibatches = group._replace(chunk=None).map(draw, key, (), parts.number, parts.indices, parts.size)
         return parts._replace(minibatches=minibatches)
+
+    def _list_rows(self, indices: jax.Array | None) -> jax.Array:
+        return jnp.arange(self.examples) if indices is None else indices
 
     def draw_and_gather_examples(
         self, group: Group, key: jax.Array, parts: _DeviceInputs, x: Any, y: Any
@@ -521,7 +528,7 @@ class _DeviceTrainer(NamedTuple):
             return make_poisson_sampler(key, x, y, part.indices, part.size, self.population.batch_size, part.protection)
         frequencies: tuple = ()
         if self.learner.adjusts:
-            labels = y[part.indices] if part.labels is None else part.labels
+            labels = y[self._list_rows(part.indices)] if part.labels is None else part.labels
             frequencies = (class_frequencies(labels, part.size, self.classes),)
 
         def load(number: jax.Array) -> tuple:

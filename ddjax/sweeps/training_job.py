@@ -27,7 +27,7 @@ from ddjax.experiments.runner import (
     Run,
     RunState,
     SaveTimer,
-    ScheduleWarner,
+    ScheduleGuard,
     UndefinedScoreWarner,
 )
 from ddjax.experiments.storage import records
@@ -208,7 +208,7 @@ class _Training:
             self._outcomes[cell.name] = Outcome.from_json(saved["outcome"])
             return Run(experiment, name=cell.name)
         warn = self._channel.warn  # a callback that refers to `self` would keep the data in a reference cycle
-        callbacks: list[Callback] = [UndefinedScoreWarner(warn), ScheduleWarner(warn)]
+        callbacks: list[Callback] = [UndefinedScoreWarner(warn), ScheduleGuard()]
         if cell.settings.evaluate_on != "validation":  # a search for hyperparameters is expected to try poor ones
             callbacks.append(CollapseWarner(lambda text: warn(f"{cell.label or cell.name}: {text}")))
         if cell.settings.tensorboard:

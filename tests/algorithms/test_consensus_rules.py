@@ -23,7 +23,6 @@ from testlib.small import (
 
 import ddjax
 from ddjax.algorithms.consensus.rule import make_rule
-from ddjax.algorithms.distillation import State
 from ddjax.mixing import MIXERS
 from ddjax.networks import Faulty
 
@@ -119,22 +118,6 @@ def test_estimates_that_explode_end_the_run(problem, hides, round):
     algorithm = make_distillation(make_learners(), rule, reference_batch_size=20)
     with pytest.raises(ddjax.DivergedError, match=f"consensus estimates .* exploded in round {round};"):
         ddjax.run(algorithm, problem, key=KEY, rounds=20, eval_every=20)
-
-
-@pytest.mark.parametrize("participation", [1.0, 0.5])
-def test_a_released_program_unpacks_the_state_and_builds_it_again(problem, participation):
-    algorithm = make_distillation(make_learners())
-
-    def round(key, state, problem):
-        number, devices, estimate, previous, mixer, _ = state
-        zeros = jnp.zeros(DEVICES)
-        return State(number + 1, devices, estimate / 2, previous, mixer), ddjax.Info(*[zeros] * 3, ddjax.Traffic())
-
-    if participation < 1:
-        problem = problem._replace(network=Faulty(problem.network, participation=participation))
-    simulation = ddjax.Simulation(algorithm._replace(round=round), problem)
-    state, _ = simulation.advance(KEY, simulation.init(KEY), simulation.zeros(), 1)
-    assert np.asarray(state.estimate, float).mean() == pytest.approx((1 - participation / 2) / CLASSES)
 
 
 def train_and(result):

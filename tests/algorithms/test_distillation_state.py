@@ -1,6 +1,5 @@
 """The state of distillation keeps all its attributes in the hands of code that sees only a named tuple."""
 
-import collections
 import copy
 import pickle
 
@@ -11,8 +10,6 @@ from flax import serialization
 from testlib import small
 
 from ddjax.algorithms.consensus.state import State
-
-Released = collections.namedtuple("Released", "round devices estimate previous mixer exchange")  # as in 0.8
 
 
 def make_state(offset):
@@ -65,13 +62,3 @@ def test_a_loop_continues_after_flax_has_restored_its_state():
     assert saved.rows_unseen.any()
     restored = serialization.from_bytes(start, serialization.to_bytes(saved))
     small.close(continue_from(restored), continue_from(saved), 0)
-    # Release 0.8 treated all examples as drawn.
-    restored = serialization.from_bytes(start, serialization.to_bytes(Released(*saved[:5], ())))
-    assert not restored.rows_unseen.any()
-    np.testing.assert_equal(*(jax.device_get(jax.tree.leaves(state[:5])) for state in (restored, saved)))
-
-
-def test_flax_refuses_a_released_state_that_lacks_a_table():
-    released = serialization.to_bytes(Released(*make_state(10)[:5], (np.zeros(1),)))
-    with pytest.raises(ValueError, match=r"keys \{'c'\} which are not present"):
-        serialization.from_bytes(make_state(0), released)

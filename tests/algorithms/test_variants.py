@@ -22,7 +22,7 @@ from testlib.small import (
 
 import ddjax
 from ddjax import stacked
-from ddjax.algorithms import Variant, build_fedavg
+from ddjax.algorithms import Parameters, Update, Variant, Weights, build_fedavg
 from ddjax.algorithms.clipping import clipped_average
 from ddjax.experiments import build
 from ddjax.learning import round_keys
@@ -174,14 +174,16 @@ def test_client_privacy_refuses_what_it_does_not_cover(options, message):
         build(algorithm="fedavg", client_epsilon=8.0, **options)
 
 
+def average_flat(uploads):
+    mean = uploads.weights @ stacked.flatten_stacked(uploads.updates)
+    return Parameters(stacked.add(uploads.model, stacked.unflatten_stacked(mean, uploads.updates)))
+
+
 AVERAGES = {
-    "weights": lambda uploads: uploads.examples,
-    "updates": lambda uploads: stacked.add(uploads.model, stacked.weighted_sum(uploads.weights, uploads.updates)),
-    "parameters": lambda uploads: stacked.weighted_sum(uploads.weights, uploads.parameters),
-    "flat": lambda uploads: stacked.add(
-        uploads.model,
-        stacked.unflatten_stacked(uploads.weights @ stacked.flatten_stacked(uploads.updates), uploads.updates),
-    ),
+    "weights": lambda uploads: Weights(uploads.examples),
+    "updates": lambda uploads: Update(stacked.weighted_sum(uploads.weights, uploads.updates)),
+    "parameters": lambda uploads: Parameters(stacked.weighted_sum(uploads.weights, uploads.parameters)),
+    "flat": average_flat,
 }
 
 
@@ -213,7 +215,7 @@ def test_operations_on_stacks_leave_out_running_statistics():
 def test_hooks_get_the_round_and_a_key_and_further_arrays_are_counted():
     def aggregate(uploads, round, key):
         seen = uploads.ids.astype(jnp.int32), uploads.reports["round"], uploads.losses
-        return uploads.weights, (*seen, round, jax.random.uniform(key))
+        return Weights(uploads.weights, (*seen, round, jax.random.uniform(key)))
 
     variant = Variant(
         init=lambda key, params, problem: (

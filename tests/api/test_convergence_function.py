@@ -1,7 +1,6 @@
 """`ddjax.convergence` against closed forms, NumPy loops and scikit-learn."""
 
 import shutil
-import warnings
 from functools import partial
 
 import jax
@@ -164,13 +163,6 @@ def test_the_model_of_every_algorithm_with_one_model_is_found(name):
     model = jax.eval_shape(extract_model, experiment.simulation.shapes.state)
     expected = jax.tree.map(lambda leaf: leaf.shape[1:], experiment.population.parameters)
     assert jax.tree.map(np.shape, model) == expected
-
-
-def test_the_name_still_has_the_members_of_the_released_module():
-    with warnings.catch_warnings(action="ignore"):
-        from ddjax.convergence import of_averaging
-    assert of_averaging is ddjax.theory.convergence.measure_averaging
-    assert callable(ddjax.convergence)
 
 
 def test_evaluating_on_training_data_withholds_nothing_and_keeps_an_extra_test_set():

@@ -1,6 +1,5 @@
 """What a run says if compression ruins it, or changes its defaults."""
 
-import json
 import warnings
 
 import jax.numpy as jnp
@@ -52,16 +51,12 @@ def test_a_run_with_few_examples_is_not_called_failed():
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
-def test_an_extended_run_of_choco_says_that_its_step_changes_and_keeps_the_record(tmp_path):
+def test_a_run_of_choco_is_not_extended_if_its_default_step_would_change(tmp_path):
     settings = SERVED | {"algorithm": "choco", "compressor": "low_rank:1", "output_dir": tmp_path, "local_steps": 1}
     settings["eval_every"] = 20
     ddjax.train(**settings | {"rounds": 20}, checkpoint_every=20)
-    step = json.loads((tmp_path / "config.json").read_text("utf-8"))["picked"]["choco_step_size"]
-    _, text = list_warnings(**settings, resume=True)
-    config = json.loads((tmp_path / "config.json").read_text("utf-8"))
-    assert "step size of CHOCO" in text
-    assert config["replaced_defaults"] == [{"rounds": 20, "choco_step_size": step}]
-    assert config["picked"]["choco_step_size"] == pytest.approx(step - 5 / 20 + 5 / 60, abs=0.01)
+    with pytest.raises(ddjax.InputError, match="default choco_step_size for low rank depends"):
+        ddjax.train(**settings, resume=True)
 
 
 def test_a_compressor_that_only_sees_shapes_gets_no_larger_step():

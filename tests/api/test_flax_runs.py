@@ -106,7 +106,7 @@ def test_an_included_linen_model_resumes_with_compression_and_loads(tmp_path):
     assert {"Net", "narrow"} <= {*ddjax.models.MODELS}
 
 
-def test_a_run_whose_constant_an_earlier_version_trained_opens_and_continues(tmp_path, monkeypatch):
+def test_a_run_whose_constant_an_earlier_version_trained_predicts_as_it_did(tmp_path, monkeypatch):
     with tarfile.open(ROOT / "tests/released/trained_constant.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     monkeypatch.chdir(tmp_path)
@@ -115,12 +115,10 @@ def test_a_run_whose_constant_an_earlier_version_trained_opens_and_continues(tmp
     assert abs(before["shift"] - 1).max() > 1e-3
     np.testing.assert_allclose(predicted(stored, 0), np.load("predictions.npy"), atol=1e-5)
     settings = {"dataset": "data.npz", "include": "net.py", "models": "Net", "algorithm": "local", "optimizer": "adam"}
-    with pytest.warns(UserWarning, match="written in Flax.* the remaining rounds are corrected"):
-        after = ddjax.train(**RUN | settings | {"rounds": 8}, output_dir="run", resume=True).variables(0)
-    with pytest.warns(UserWarning, match="may have wrong results .* if its models are written in Flax"):
+    with pytest.raises(ddjax.InputError, match="corrected .*written in Flax"):
+        ddjax.train(**RUN | settings | {"rounds": 8}, output_dir="run", resume=True)
+    with pytest.warns(UserWarning, match="if its models are written in Flax"):
         ddjax.report("run")
-    np.testing.assert_array_equal(after["shift"], before["shift"])
-    assert abs(after["out"]["kernel"] - before["out"]["kernel"]).max() > 1e-3
 
 
 @pytest.mark.second_tier("integration")

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import ddjax
-from ddjax.algorithms import ALGORITHMS, Variant, build_fedavg
+from ddjax.algorithms import ALGORITHMS, Parameters, Variant, Weights, build_fedavg
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments import Settings, add_setting, build
 from ddjax.learning import LossTerm
@@ -40,8 +40,8 @@ def add_loop(clients, params, steps):
 
 
 MISTAKES = {
-    "random number": ("aggregate", lambda uploads: uploads.weights + np.random.rand(), "parameter `key`"),
-    "random array": ("aggregate", lambda uploads: uploads.weights * np.random.rand(3), "parameter `key`"),
+    "random number": ("aggregate", lambda uploads: Weights(uploads.weights + np.random.rand()), "parameter `key`"),
+    "random array": ("aggregate", lambda uploads: Weights(uploads.weights * np.random.rand(3)), "parameter `key`"),
     "counter": ("aggregate", count_calls, "`round`"),
     "branch": ("aggregate", lambda uploads: uploads.weights if uploads.weights[0] > 0.2 else 0, "jnp.where"),
     "loop over uploads": ("aggregate", lambda uploads: [upload for upload in uploads], "is not a list"),  # noqa: C416
@@ -53,17 +53,8 @@ MISTAKES = {
     "detach": ("aggregate", lambda uploads: uploads.weights.detach(), "stop_gradient"),
     "no pair": ("finish", lambda clients, params, steps: params, "the pair (parameters to send, memory)"),
     "nothing": ("aggregate", lambda uploads: None, "Update(…) or Parameters(…), but returned None"),
-    "stack": ("aggregate", lambda uploads: uploads.parameters, "with the shape [10], got [3, 10]"),
-    "update": (
-        "aggregate",
-        lambda uploads: jax.tree.map(lambda x: x.mean(0), uploads.updates),
-        "seems to be an update",
-    ),
-    "update and state": (
-        "aggregate",
-        lambda uploads: (jax.tree.map(lambda x: x.mean(0), uploads.updates), uploads.server),
-        "seems to be an update",
-    ),
+    "stack": ("aggregate", lambda uploads: Parameters(uploads.parameters), "with the shape [10], got [3, 10]"),
+    "bare update": ("aggregate", lambda uploads: uploads.updates, "must return Weights(…), Update(…) or Parameters(…)"),
     "no device axis": ("init", lambda key, params, problem: ((), params), "a row for each of 3 devices"),
     "arguments": ("aggregate", lambda updates, weights: weights, "must take 1 argument"),
     "unknown option": ("local", lambda clients: {"loss": 0}, "keys among"),
@@ -158,7 +149,7 @@ def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):
 def test_debug_allows_python_numbers_and_names_the_first_nan():
     def aggregate(uploads, round):
         print(f"{uploads.losses[0].item():.3f}")
-        return jnp.sqrt(uploads.weights - round)
+        return Weights(jnp.sqrt(uploads.weights - round))
 
     register(aggregate=aggregate)
     with pytest.raises(

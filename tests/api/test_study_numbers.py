@@ -190,15 +190,15 @@ def test_a_study_with_derived_rounds_grows_by_seeds(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "settings"), [("rates", {}), ("target", {"target_error": 1e-4, "weight_decay": 0.1})])
-def test_a_released_study_opens_and_grows(name, settings, tmp_path, recwarn):
-    shutil.copytree(unpacked("ff833ea3") / "studies" / name, tmp_path, dirs_exist_ok=True)
-    (stored,) = json.loads((tmp_path / "summary.json").read_text("utf-8"))["curves"]
-    settings = settings | {"algorithm": "gradient_tracking", "dataset": "quadratic", "devices": 4, "learning_rate": 0.2}
+def test_a_released_study_grows_unless_it_has_a_corrected_error(tmp_path):
+    shutil.copytree(unpacked("ff833ea3") / "studies", tmp_path, dirs_exist_ok=True)
+    (stored,) = json.loads((tmp_path / "rates/summary.json").read_text("utf-8"))["curves"]
+    run = partial(study, algorithm="gradient_tracking", dataset="quadratic", devices=4, learning_rate=0.2, points=5)
     for seeds in (1, 2):
-        last = study(**settings, points=5, seeds=seeds, output_dir=tmp_path).curves.query("round == 100")["objective"]
+        last = run(seeds=seeds, output_dir=tmp_path / "rates").curves.query("round == 100")["objective"]
         assert (len(last), last.iloc[0]) == (seeds, *stored["final"]["objective"])
-    assert any("left out weight_decay" in str(warning.message) for warning in recwarn) == (name == "target")
+    with pytest.raises(ddjax.InputError, match="left out weight_decay"):
+        run(seeds=2, target_error=1e-4, weight_decay=0.1, output_dir=tmp_path / "target")
 
 
 @pytest.mark.parametrize(

@@ -239,7 +239,7 @@ def test_rows_are_kept_and_compared(installed, monkeypatch, tmp_path, capsys):
     now = ROW | {"forms_picked": "for 1 chip", "refusal": None}
     monkeypatch.setattr(benchmark, "_run_jobs", lambda jobs, columns, output, include: [now])
     kept = tmp_path / "kept.json"
-    kept.write_text("an older one", "utf-8")
+    kept.write_text(json.dumps([ROW]), "utf-8")
     flags = ["--target=v5e:1", "--work=distillation", "--models=linear", "--devices=4", f"--output={tmp_path / 'new'}"]
     assert call(*flags, f"--save={kept}") == 0
     assert json.loads(kept.read_text("utf-8")) == [now]
@@ -263,7 +263,7 @@ def test_rows_are_kept_and_compared(installed, monkeypatch, tmp_path, capsys):
         (["--target=h100:1,v5e:1", "--precision=tf32"], "v5e:1 is a TPU"),
         (["--target=v5e:1", "--mixing_product=spares"], "unknown mixing product"),
         (["--target=v5e:1", "--examples_per_device=0"], "examples_per_device must be"),
-        (["--target=v5e:1", "--test_examples=0"], "test_examples must be"),
+        (["--target=v5e:1", "--test_examples=0"], "test_examples must lie"),
         (["--target=v5e:1", "--tolerance=-1"], "tolerance must be"),
         (["--target=v5e:1", "--compare=nowhere.json"], "no file 'nowhere.json'"),
         (["--target=v5e:1", f"--compare={__file__}"], "does not hold rows"),

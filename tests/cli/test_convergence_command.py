@@ -131,7 +131,7 @@ def test_diminishing_steps_remove_the_bias_of_the_gradient_form(tmp_path):
         (["--consensus=gradient,trakking", "--learning_rate=0.1", "--rounds=10"], "trakking"),
         (["--dataset=synthetic_regression:2000"], "at most 4000 coefficients"),
         (["--window=9:5"], "1 ≤ FIRST < LAST"),
-        (["--points=1"], "points must be at least 2"),
+        (["--points=1"], "points must lie in [2,"),
         (["--endpoints=-1"], "endpoints must be at least 0"),
         (["--topologie=ring"], "topologie"),
         (["--learning_rate_schedule=inverse_power"], "expected 'inverse_power:A[:TAU]'"),

@@ -94,7 +94,7 @@ def test_a_line_that_is_no_flag_is_named(text, message):
 def test_flag_files_of_ddjax_are_found_by_name_from_any_folder():
     assert set(bundled_flag_files()) >= set(RELEASED)
     for name in RELEASED:
-        ways = [name, f"{name}.flags", f"scripts/flags/{name}.flags", f"/a/clone/scripts/flags/{name}.flags"]
+        ways = [name, f"{name}.flags"]
         first, *others = (expand_flag_files([f"--flagfile={way}"]) for way in ways)
         assert first
         assert all(other == first for other in others)

@@ -92,21 +92,6 @@ def test_one_owner_cannot_be_on_both_sides():
         partition_examples(dataset, dataset.y_train, np.arange(30), 4, SplitOptions("natural", new_devices=0.25), RNG)
 
 
-def test_a_stored_run_keeps_its_new_devices():
-    """What commit de43cb1 made of these owners: one of them is on both sides."""
-    y = np.arange(16) % 2
-    dataset = Dataset(
-        y[:, None], y, y[:2, None], y[:2], 2, owner=np.repeat([0, 1, 2], [3, 4, 9]), owners=("a", "b", "c")
-    )
-    rng = np.random.default_rng(1)
-    division = SplitOptions("natural", new_devices=0.25, whole_owners=False)
-    learning, *tested = partition_examples(dataset, y, np.arange(16), 4, division, rng)
-    assert [part.tolist() for part in learning] == [[0, 1, 2], [6, 3], [8, 13, 14, 9, 10], [11, 12, 15, 7]]
-    assert [part.tolist() for part in tested] == [[5, 4], [0, 0]]
-    facts = describe_owners(dataset, learning, tested, False)
-    assert facts == {"count": 3, "devices": ["a", "b", "c", "c"], "new_devices": ["b"], "shared": 1, "whole": False}
-
-
 @pytest.mark.parametrize(
     ("names", "text"),
     [
@@ -122,7 +107,7 @@ def test_a_stored_run_keeps_its_new_devices():
 def test_the_owners_of_a_device_are_one_short_text(names, text):
     dataset = held_by([1] * len(names))._replace(owners=tuple(names))
     none = np.zeros(0, int)
-    assert describe_owners(dataset, [np.arange(len(names))], (none, none), True)["devices"] == [text]
+    assert describe_owners(dataset, [np.arange(len(names))], (none, none))["devices"] == [text]
 
 
 def small(classes=3, examples=90, shape=(4, 6)):

@@ -141,5 +141,5 @@ def test_a_model_that_outruns_its_schedule_gets_a_warning():
         return local._replace(init=init, round=round)
 
     entry = AlgorithmEntry("with_server", with_server, uses=TRAINING)
-    with ALGORITHMS.lend(entry), pytest.warns(UserWarning, match="ran ahead of its learning rate schedule"):
+    with ALGORITHMS.lend(entry), pytest.raises(ddjax.InputError, match="runs ahead of its learning rate schedule"):
         ddjax.train(algorithm="with_server", models="linear", rounds=4, learning_rate_schedule="cosine")

@@ -134,12 +134,24 @@ def test_weights_of_a_run_on_other_classes_or_columns(tmp_path, monkeypatch):
             start(table[["dose", "age", "label"]], file)
     random, notes = start(table, file)
     assert not random
-    assert "weights" not in notes
+    assert "learned from" not in notes
     other = table.replace({"cat": "eel"}).assign(age=12 * table["age"]).rename(columns={"dose": "weight"})
     random, notes = start(other, "copy.safetensors")
     assert random == {"out.bias", "out.kernel"}
     assert "learned from 'dose' where these data have 'weight'" in notes
-    assert "standardized differently" in notes
+
+
+def test_loaded_weights_get_inputs_that_are_scaled_as_in_their_training(tmp_path):
+    table = pd.DataFrame(np.random.default_rng(0).normal(50, 10, size=(600, 2)), columns=["age", "dose"])
+    table["label"] = np.where(table["age"] > 50, "old", "young")
+    common = {"algorithm": "fedavg", "devices": 2, "models": "linear", "target_column": "label", "verbose": False}
+    first = ddjax.train(dataset=table, partition="iid", rounds=200, output_dir=tmp_path, **common)
+    common |= {"weights": tmp_path / "models/linear.safetensors", "partition": "iid", "rounds": 0}
+    older = table[table["age"] > 47]  # whose own mean would move the boundary to an age of 56
+    assert ddjax.train(dataset=older, **common).predict(older).equals(first.predict(older))
+    assert ddjax.train(dataset=older, standardize="columns", **common).summary["accuracy_mean"] < 0.8
+    with pytest.raises(InputError, match=r"about 12 times as large .* --standardize=columns"):
+        ddjax.train(dataset=table.assign(age=12 * table["age"], dose=12 * table["dose"]), **common)
 
 
 @pytest.mark.parametrize(

@@ -112,8 +112,10 @@ print("layout", layout)
 alone, plain = sweep("alone", runs_at_once=1)
 assert np.all(np.equal(plain, 1))
 np.testing.assert_allclose(whole, alone, rtol=1e-9)
-ddjax.sweep(**settings, output_dir="cut", callbacks=[Interrupt])
-shutil.copytree("cut", "moved")
+try:
+    ddjax.sweep(**settings, output_dir="cut", callbacks=[Interrupt])
+except ddjax.TrainingInterrupted:
+    shutil.copytree("cut", "moved")
 resumed = sweep("cut")
 assert resumed[0].equals(whole) and resumed[1] == layout
 for number in range(2):

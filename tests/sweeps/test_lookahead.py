@@ -140,7 +140,7 @@ def test_a_signal_does_not_wait_for_the_programs_of_later_runs(node, monkeypatch
             threading.Event().wait(2)
 
     node.hook = get_stuck
-    with pytest.warns(UserWarning, match="interrupted"):
+    with pytest.raises(ddjax.TrainingInterrupted):
         sweep(output_dir=tmp_path, callbacks=[Interrupt])
     assert not hasattr(node, "has_timed_out")
     released.set()

@@ -7,6 +7,7 @@ import math
 from ddjax.cli import report
 from ddjax.reports import curves, panels, read
 from ddjax.reports.measures import report_measures
+from ddjax.version import FORMAT, REVISION, __version__
 
 ROUNDS = (0, 10, 20, 30)
 ODD = "edges:nets/a&b<i>.txt"
@@ -70,8 +71,9 @@ def make_sweep(folder, sizes=SIZES, **changes):
             writer.writerows(rows)
     parts = {"include": "parts.py:3f2a"}  # so that nothing else is read from the plan
     cells = {row["cell"]: {"algorithm": row["algorithm"]} | parts for row in results + failures}
-    versions = {"python": "3.12.0", "jax": "0.10.2"}
+    versions = {"python": "3.12.0", "jax": "0.10.2", "ddjax": __version__}
     about = {"command": "sweep.py --devices=4,8 <&>", "cells": cells, "versions": versions}
+    about |= {"format": FORMAT, "revision": REVISION}
     (folder / "sweep.json").write_text(json.dumps(about | {"backend": "cpu", "accelerators": ["cpu", "cpu"]}), "utf-8")
     return folder
 

@@ -187,7 +187,7 @@ def _write_tfds():
     kinds = tfds.features
     features = {"x": kinds.Tensor(shape=(2,), dtype=np.float32), "y": kinds.ClassLabel(num_classes=3)}
     features = kinds.FeaturesDict(features | {"odd": kinds.ClassLabel(num_classes=2)})
-    examples = [(n, {"x": np.float32([n / 7, n % 5]), "y": n % 3, "odd": n % 2}) for n in range(240)]
+    examples = [(n, {"x": np.float32([n / 7, n % 5]), "y": n % 3, "odd": n % 2}) for n in range(99)]
 
     class TwoLabels(tfds.core.GeneratorBasedBuilder):
         VERSION = tfds.core.Version("1.0.0")

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ddjax.data.dataset import Dataset
+from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.registry import ReadOptions
 
 
@@ -33,6 +34,7 @@ class SplitOptions(NamedTuple):
     extra_test: Any = None
     reading: ReadOptions = ReadOptions()
     privacy: str = ""
+    inherited_scaling: Scaling | None = None
 
     @property
     def external(self) -> bool:

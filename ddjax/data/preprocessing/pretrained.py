@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.data.dataset import Dataset
+from ddjax.data.encoder_records import restore_origin
 from ddjax.data.preprocessing.audio import full_scale
 from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.scaling import white_level
@@ -17,7 +18,7 @@ from ddjax.errors import InputError
 from ddjax.models import MODELS
 from ddjax.models.features import module_features
 from ddjax.models.hub import Pretrained, is_pretrained
-from ddjax.models.hub_files import Origin, TextOptions, pin_origins
+from ddjax.models.hub_files import Origin, pin_origins
 
 _BATCH = 32
 
@@ -135,14 +136,8 @@ class FeatureExtractor(NamedTuple):
                     f"{files}"
                 )
             return module_features(self.model, self.kind, tuple(inputs["shape"]), self.raw["outputs"])
-        pretrained = _load_pinned(self.model, self.kind, _restore_origin(self.origin))
+        pretrained = _load_pinned(self.model, self.kind, restore_origin(self.origin))
         return lambda batch: pretrained.features(batch, inputs.get("sample_rate", 0))
-
-
-def _restore_origin(fields: Sequence[Any]) -> Origin:
-    origin = Origin(*fields)
-    digests = tuple((file, digest) for file, digest in origin.digests)
-    return origin._replace(digests=digests, text_options=TextOptions(*origin.text_options))
 
 
 def list_encoders(inputs: Mapping[str, Any]) -> dict[str, int]:

@@ -21,6 +21,7 @@ _RARE = 0.9
 _ROWS = 4096  # rows per step, to save memory
 # With fewer reference examples, the mean of Fashion-MNIST's pixels is often wrong by a fifth of their deviation.
 _ENOUGH = 10
+_OTHER_UNITS = 8  # a ratio of scales; pixels up to 1, to 16 and to 255 differ by more
 
 
 class Scaling(NamedTuple):
@@ -77,7 +78,9 @@ class Scaling(NamedTuple):
     @classmethod
     def restored(cls, record: Mapping[str, Any]) -> "Scaling":
         """Restore a scaling from a dictionary that the method `record` returned."""
-        return cls(record["how"], np.array(record.get("offset", 0.0)), np.array(record.get("scale", 1.0)))
+        offset = np.array(record.get("offset", 0.0))
+        scale = np.array(record.get("scale", 1.0))
+        return cls(record["how"], offset, scale, tuple(record.get("kinds", ())))
 
     def record(self) -> dict[str, Any]:
         """Return this scaling as a dictionary that can be saved in `config.json`."""
@@ -132,6 +135,16 @@ def input_scaling(dataset: Dataset, reference: np.ndarray, standardize: str = ""
             deviation = 1
         return Scaling("whole", np.array(mean), np.array(deviation))
     return _NONE
+
+
+def check_inherited_scaling(inherited: Scaling, fitted: Scaling) -> None:
+    """Raise `InputError` if the scaling of loaded weights is for other units than the one `fitted` to the data."""
+    ratio = float(np.median(fitted.scale / inherited.scale))
+    if not 1 / _OTHER_UNITS < ratio < _OTHER_UNITS:
+        raise InputError(
+            f"these inputs are about {ratio:.2g} times as large as those from which the loaded weights learned; give "
+            f"them the same units, or fit a new scaling with --standardize={fitted.how}"
+        )
 
 
 def choose_input_scaling(dataset: Dataset) -> str:

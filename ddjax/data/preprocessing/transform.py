@@ -11,6 +11,7 @@ import scipy.sparse
 
 from ddjax.data.as_given import encode_given_inputs
 from ddjax.data.dataset import AS_GIVEN, INPUT_FIELDS, TARGET_FIELDS, Column, Dataset
+from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.examples import Examples
 from ddjax.data.labels import join_names, one_hot, read_targets, unknown_label_error
 from ddjax.data.metadata import Inputs, describe_inputs
@@ -136,6 +137,9 @@ class Preprocessing(NamedTuple):
             raise InputError(f"{examples.path}: there are no examples")
         if self.extractor and not self._are_features(examples):
             return self._extract_features(self.extractor, examples, options)
+        if isinstance(examples, Examples):
+            encoders = identify_encoders(examples.source)
+            check_encoders(examples.path, encoders, "the training data", identify_encoders(self.inputs))
         if INPUT_FIELDS in self.inputs:
             names = tuple(".".join(field["path"]) for field in self.inputs[INPUT_FIELDS])
             return Encoded(encode_given_inputs(examples, self.inputs), used=names)

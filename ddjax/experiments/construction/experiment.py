@@ -582,8 +582,7 @@ def _match_weights(
     used = {}
     facts["weights"] = {}
     for name, path in inputs.weight_files(settings.values()).items():
-        is_array = any(named.entry.name == path for named in bound_objects(settings.weights))
-        stored = None if is_array else weights.read_schema(path)
+        stored = weights.read_schema(path) if path in inputs.list_weight_paths(settings) else None
         if stored:
             facts["notes"] = [*facts["notes"], *weights.compare_inputs(path, stored, schema)]
         keeps_head = not stored or stored["classes"] == schema["classes"]

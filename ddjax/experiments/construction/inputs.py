@@ -21,7 +21,7 @@ from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
 from ddjax.data.preprocessing.pretrained import list_encoders, raw_examples
-from ddjax.data.preprocessing.scaling import choose_input_scaling
+from ddjax.data.preprocessing.scaling import Scaling, choose_input_scaling
 from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers, build_vocabulary
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
@@ -32,6 +32,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.construction.sparse import load_sparse_or_dense
+from ddjax.experiments.construction.weights import read_scaling
 from ddjax.experiments.options.fields import builtin_fields
 from ddjax.experiments.options.resolution import (
     ResolvedSettings,
@@ -197,6 +198,19 @@ def _count_token_ids(model: str, dataset: data.Dataset) -> int:
     return (
         2**31 - 1 if hashes else inspect_model(model, dataset.x_train.shape[1:], dataset.outputs, True).embedding_rows
     )
+
+
+def _inherit_scaling(settings: Settings, dataset: data.Dataset) -> Scaling | None:
+    """Return the scaling of the inputs that the files of `weights` record, unless the user has chosen another one."""
+    if settings.standardize or dataset.tokens or dataset.source.keys() & {INPUT_FIELDS, MATRIX}:
+        return None
+    return read_scaling(list_weight_paths(settings), dataset.x_train.shape[1:])
+
+
+def list_weight_paths(settings: Settings) -> list[str]:
+    """Return the files of the setting `weights`, without the weights that were passed as arrays."""
+    arrays = {named.entry.name for named in bound_objects(settings.weights)}
+    return [path for path in weight_files(settings.values()).values() if path not in arrays] if settings.weights else []
 
 
 def _choose_scaling(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
@@ -448,6 +462,9 @@ def prepare_inputs(
         notes = list[str]()
     else:
         choices["standardize"], notes = _choose_scaling(settings, dataset)
+        if inherited := _inherit_scaling(settings, dataset):
+            choices["inherited_scaling"] = inherited
+            notes = ["the inputs are scaled as in the training of the loaded weights; --standardize changes this"]
     if MATRIX in dataset.source:  # the inputs are row numbers
         choices["standardize"] = "none"
     needs_labels = "reference_labels" in resolved.entry.traits
@@ -503,6 +520,8 @@ def prepare_inputs(
 def _divide_dataset(dataset: data.Dataset, topology: Topology, choices: dict[str, Any]) -> data.Prepared:
     """Call `prepare_problem` once for all graphs with the same number of devices."""
     options = choices | {"reference_dataset": Identity(choices["reference_dataset"])}
+    if "inherited_scaling" in choices:
+        options["inherited_scaling"] = str(choices["inherited_scaling"].record())
     key = data.prepare_problem, Identity(dataset), topology.network.devices, *options.items()
     problem, metadata = compute_once(key, lambda: data.prepare_problem(dataset, topology.network, **choices))
     return data.Prepared(problem._replace(network=as_network(topology.network)), metadata.copy())

@@ -1,13 +1,14 @@
-"""Comparison of a run's data with the data on which the models of `--weights` were trained."""
+"""What the files of `--weights` say about the data on which their models were trained."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from safetensors import safe_open
 
+from ddjax.data.encoder_records import check_encoders, identify_encoders
+from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import CONFIG
 
@@ -22,6 +23,8 @@ def describe_schema(facts: Mapping[str, Any]) -> dict[str, Any]:
     schema = {"inputs": inputs, "scaling": facts["standardized"]["inputs"], "classes": facts["classes"]}
     if "marks_words" in facts["inputs"]:
         schema["marks_words"] = True
+    if encoders := identify_encoders(facts["inputs"]):
+        schema["encoders"] = encoders
     return schema
 
 
@@ -40,14 +43,36 @@ def read_schema(path: str) -> dict[str, Any] | None:
         return None
 
 
+def read_scaling(paths: Iterable[str], shape: tuple[int, ...]) -> Scaling | None:
+    """Return the scaling with which the weights in these files have seen inputs of this `shape`, if they record one.
+
+    Raises:
+      InputError: two files record different scalings.
+    """
+    records = {path: schema["scaling"] for path in paths if (schema := read_schema(path))}
+    if not records:
+        return None
+    first, *others = records
+    for other in others:
+        if records[other] != records[first]:
+            raise InputError(
+                f"the weights in {first} and {other} learned from differently scaled inputs; "
+                "take the files from one run, or choose a scaling with --standardize"
+            )
+    scaling = Scaling.restored(records[first])
+    return scaling if scaling.offset.shape in ((), shape[-1:]) else None
+
+
 def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, Any]) -> list[str]:
     """Return notes for the user on how the run's inputs differ from the training inputs of the loaded weights.
 
     `stored` describes the inputs of the weights in `path`, and `schema` those of the run (see `describe_schema`).
 
     Raises:
-      InputError: an input feature is at a different position than in the data on which the weights were trained.
+      InputError: an input feature is at a different position than in the data on which the weights were trained,
+        or the inputs are the features of other encoders.
     """
+    check_encoders("the dataset", schema.get("encoders", []), f"--weights={path}", stored.get("encoders", []))
     before = stored["inputs"]
     after = schema["inputs"]
     pairs = [(old, new) for old, new in zip(before, after, strict=False) if old != new]
@@ -60,12 +85,4 @@ def compare_inputs(path: str, stored: Mapping[str, Any], schema: Mapping[str, An
     notes = [f"the weights in {path} learned from {old!r} where these data have {new!r}" for old, new in pairs[:1]]
     if stored.get("marks_words") != schema.get("marks_words"):
         notes.append(f"if {path} holds a linear model or an MLP, it learned from other features of texts")
-    (old_offset, old_scale), (offset, scale) = (
-        (np.asarray(scaling.get("offset", 0.0)), np.asarray(scaling.get("scale", 1.0)))
-        for scaling in (stored["scaling"], schema["scaling"])
-    )
-    comparable = offset.shape == old_offset.shape or not (offset.ndim and old_offset.ndim)
-    # The means and deviations of two samples of the same data differ by much less.
-    if comparable and ((abs(offset - old_offset) > old_scale).any() or (abs(np.log2(scale / old_scale)) > 1).any()):
-        notes.append(f"the weights in {path} learned from inputs that were standardized differently")
     return notes

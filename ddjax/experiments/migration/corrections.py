@@ -5,6 +5,7 @@ right results would be mixed. A text that begins with "if" depends on the user's
 """
 
 import dataclasses
+import os
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -13,11 +14,15 @@ from typing import Any, Literal, NamedTuple
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.data import DATASETS, PARTITIONS
+from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.readers.folder_levels import are_owner_names
+from ddjax.experiments.construction.inputs import weight_files
+from ddjax.experiments.construction.weights import read_schema
 from ddjax.experiments.migration.defaults import list_choco_steps
 from ddjax.experiments.migration.inputs import identify_sources, is_misread
 from ddjax.experiments.migration.origins import Origin, read_origin
 from ddjax.experiments.migration.runs import OLD_INPUTS, OLD_MODELS
+from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.models import MODELS
@@ -243,7 +248,7 @@ def _corrects_answers_twice(run: _Run) -> bool:
 
 
 def _is_scaled_by_other_source(run: _Run) -> bool:
-    scaling = run.data.get("standardized", {}).get("inputs", {}).get("how", "none")
+    scaling = _get_scaling(run, "inputs")
     return run["reference_dataset"] not in ("", "none", "noise") and scaling not in ("none", "columns")
 
 
@@ -266,6 +271,42 @@ def _may_factor_attention(run: _Run) -> bool:
     is_factored = "low_rank" in run["compressor"] + run["parameter_compressor"] or run.has_own("algorithm", ALGORITHMS)
     sees_layers = is_factored and (run["compressor"] or run["parameter_compressor"])
     return bool(sees_layers) and _may_have_flax_models(run) and not is_pretrained(run["models"])
+
+
+def _get_scaling(run: _Run, part: Literal["inputs", "targets"]) -> str:
+    return run.data.get("standardized", {}).get(part, {}).get("how", "none")
+
+
+def _reveals_private_examples(run: _Run) -> bool:
+    """Return whether a run with differential privacy took its preprocessing or its reference set from devices."""
+    if not (run["epsilon"] or run["client_epsilon"]):
+        return False
+    source = run["reference_dataset"]
+    if source == "noise" or ("owners" in run.data and not source):
+        return True
+    has_lengths = run.inputs.get("tokens") or run.inputs.keys() & {"sample_rate", "signals"}
+    public_scalings = ("none", "pixels") if source else ("none", "pixels", "whole")
+    is_scaled = _get_scaling(run, "inputs") not in public_scalings or _get_scaling(run, "targets") != "none"
+    return bool(run.data.get("columns") or has_lengths or is_scaled)
+
+
+def _has_positions(run: _Run) -> bool:
+    return len(run.data.get("own_loss", {}).get("shape") or ()) > 1
+
+
+def _distills_padding(run: _Run) -> bool:
+    has_mask = any(field["path"] == ["attention_mask"] for field in run.inputs.get(INPUT_FIELDS, ()))
+    entry = ALGORITHMS.own.get(run.algorithm)
+    distills = entry is None or learns_from_reference(entry)
+    return _has_positions(run) and has_mask and distills and not run["position_mask"]
+
+
+def _rescales_for_weights(run: _Run) -> bool:
+    if not run["weights"] or run["standardize"] or run.inputs.get("tokens"):
+        return False
+    paths = filter(os.path.isfile, weight_files(run.config["flags"]).values())
+    scalings = (schema["scaling"] for schema in map(read_schema, paths) if schema)
+    return any(scaling != run.data.get("standardized", {}).get("inputs", scaling) for scaling in scalings)
 
 
 _CORRECTIONS = (
@@ -573,4 +614,27 @@ _CORRECTIONS = (
     Correction(
         13, "CHOCO's default step size changed when the run was extended", lambda run: "replaced_defaults" in run.config
     ),
+    Correction(
+        13,
+        "despite differential privacy, private examples gave the scales, categories or lengths of the inputs, or "
+        "became the reference set",
+        _reveals_private_examples,
+    ),
+    Correction(
+        13,
+        "if its algorithm trains more than once in a round, the noise of differential privacy covered too few steps",
+        lambda run: run["epsilon"] and run.has_own("algorithm", ALGORITHMS),
+    ),
+    Correction(
+        13,
+        "its own metrics got standardized targets",
+        lambda run: run["metrics"] and run.has_code and _get_scaling(run, "targets") != "none",
+    ),
+    Correction(
+        13,
+        "if its labels are padded, or its loss shifts them, the accuracy compared the wrong positions",
+        lambda run: _has_positions(run) and run.data["own_loss"]["outputs"] == "logits",
+    ),
+    Correction(13, "distillation also learned from the positions at which attention_mask is 0", _distills_padding),
+    Correction(13, "loaded weights got inputs with another scaling than in their training", _rescales_for_weights),
 )

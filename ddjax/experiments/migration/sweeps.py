@@ -104,6 +104,7 @@ def sketch_config(plan: Mapping[str, Any], name: str) -> dict[str, Any]:
     return config | {
         "flags": Settings().values() | values,
         "include": values.get("include", ""),
+        "identities": {record["label"]: record for record in plan.get("identities", ())},
         "data": {},
         "picked": {},
     }

@@ -27,7 +27,7 @@ ALGORITHMS = {"442a648": f"local,dsgd,distillation,{AVERAGED}", "0d0a73a": f"loc
 WITH_LOCAL_TESTS = ["de43cb1", "1987c40", "0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb"]
 WITH_LOCAL_TESTS += ["66b13f7c", "1de73b06", "e8ba0ebf", "1420d709"]
 MARKED = {"294d11f4/augmented", "bc3b1599/own_task", "ba6f7c06/texts", "ba6f7c06/regression", "1189b81d/regression"}
-MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed"}
+MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed", "1420d709/epsilon"}
 
 
 @pytest.fixture(scope="module", params=ALGORITHMS)
@@ -93,7 +93,7 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["protocol", "booleans", "epsilon", "repeated", "classes", "renamed"])
+@pytest.mark.parametrize("name", ["protocol", "booleans", "repeated", "classes", "renamed"])
 def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypatch, name):
     out = copied("1420d709", f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -120,6 +120,7 @@ TWO_BITS = {"algorithm": [AVERAGED, "distillation", "dsgd"], "compressor": "bits
         ("1189b81d", "regression", HOUSES, "default learning rate of regression"),
         ("535a9e15", "rules", IRIS | {"grid": RULES, "recommended": True}, "could explode"),
         ("66b13f7c", "compressed", IRIS | TWO_BITS, "error of an unbiased compressor"),
+        ("1420d709", "epsilon", IRIS | {"epsilon": 8}, "despite differential privacy"),
         ("e8ba0ebf", "compressed", IRIS | {"algorithm": ["ds_fl", "fedavg"], "compressor": "uint8"}, "did not reach"),
     ],
 )

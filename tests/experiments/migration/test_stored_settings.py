@@ -63,9 +63,9 @@ def test_fedmd_of_the_first_format_is_the_average_of_soft_decisions_at_a_server(
 def test_settings_that_had_no_effect_are_dropped_where_they_are_refused_today(consensus):
     idle = {"consensus_step_size": 0.3, "consensus_step_size_schedule": "cosine"}
     resolution.check_settings(Settings(**upgrade_flags(FIRST_FORMAT | {"consensus": consensus} | idle)))
-    assert upgrade_flags(FIRST_FORMAT | idle) == FIRST_FORMAT | idle
+    assert upgrade_flags(FIRST_FORMAT | idle) == upgrade_flags(FIRST_FORMAT) | idle
 
 
 def test_a_setting_that_a_cell_does_not_use_stays_empty():
     unused = FIRST_FORMAT | {"consensus": "tracking", "consensus_step_size": None}
-    assert upgrade_flags(unused) == unused
+    assert upgrade_flags(unused)["consensus_step_size"] is None

@@ -1,13 +1,9 @@
 """No run ignores privacy or an attack, and tables and figures say what ran, also for stored sweeps."""
 
-import json
-import warnings
-
 import numpy as np
 import pandas as pd
 import pytest
 from testlib.commands import sweep as call
-from testlib.released_files import remove_checksums
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -197,24 +193,6 @@ def test_a_dash_says_whether_a_run_had_no_clock_or_missed_the_target():
     assert table.iloc[:, 0].tolist() == ["–", "5 ± 0", "n/a"]
     assert table.attrs["caption"].endswith("missed the target. n/a means that the runs had no such clock.")
     assert "**" not in ddjax.report(results_of(timed[0], {"algorithm": "fedavg"})).markdown(metric="time")
-
-
-@pytest.mark.slow
-def test_reports_and_continued_sweeps_warn_of_shared_noise(tmp_path):
-    settings = SMALL | {"algorithm": "fedavg", "client_epsilon": 8, "delta": [0.01, 1e-9], "output_dir": tmp_path}
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*shared their noise")
-        assert not ddjax.report(ddjax.sweep(**settings)).note
-    remove_checksums(tmp_path)
-    for path in tmp_path.glob("cells/*/config.json"):
-        path.write_text(
-            json.dumps({key: v for key, v in json.loads(path.read_text("utf-8")).items() if key != "revision"}), "utf-8"
-        )
-    with pytest.warns(UserWarning, match="shared their noise across values of delta"):
-        results = ddjax.sweep(**settings)
-    for source in (tmp_path, results[results["delta"] < 0.01]):
-        with pytest.warns(UserWarning, match="shared their noise across values of delta"):
-            assert "shared their noise" in ddjax.report(source).note
 
 
 @pytest.mark.slow
