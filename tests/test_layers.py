@@ -157,7 +157,7 @@ def test_experiments_define_no_flags_of_the_process(tmp_path):
     program.write_text(
         "from absl import app, flags\n"
         "flags.DEFINE_integer('seed', 7, '')\n"
-        "from ddjax.experiments.settings import Settings\n"  # as in commit de43cb1
+        "from ddjax.experiments import Settings\n"
         "from ddjax.experiments import build\n"
         "def main(argv):\n"
         "    built = build(Settings(devices=4, models='linear'))\n"

@@ -32,15 +32,15 @@ def identify_encoders(source: Mapping[str, Any]) -> list[list[str]]:
     return encoders
 
 
-def check_encoders(path: str, encoders: list[list[str]], other: str, expected: list[list[str]]) -> None:
-    """Raise `InputError` if the features in `path` and in `other` have different results of `identify_encoders`."""
+def check_encoders(path: str, encoders: list[list[str]], counterpart: str, expected: list[list[str]]) -> None:
+    """Raise `InputError` if the features in `path` and in its `counterpart` come from different encoders."""
     if not (encoders and expected) or encoders == expected:
         return
     names, expected_names = (" + ".join(name for name, _ in side) for side in (encoders, expected))
     if sorted(encoders) == sorted(expected):
-        cause = f"the encoders of {other} in another order, {names} instead of {expected_names}"
+        cause = f"the encoders of {counterpart} in another order, {names} instead of {expected_names}"
     elif names == expected_names:
-        cause = f"features of another version or prefix of {names} than {other}"
+        cause = f"features of another version or prefix of {names} than {counterpart}"
     else:
-        cause = f"features of another encoder than {other}, {names} instead of {expected_names}"
+        cause = f"features of another encoder than {counterpart}, {names} instead of {expected_names}"
     raise InputError(f"{path} has {cause}; compute both with the same arguments of `ddjax features`")

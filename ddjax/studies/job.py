@@ -15,6 +15,7 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.file_names import CONFIG
+from ddjax.experiments.migration.studies import upgrade_measurements
 from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.experiments.overview import describe_graph_notes
 from ddjax.experiments.storage import records
@@ -174,13 +175,11 @@ def read_measured(folder: Path) -> Measured:
     """Read the results of a run from its folder; raise `InputError` if a file is damaged."""
     try:
         table = pd.read_csv(folder / "metrics.csv", dtype=object).drop(columns="seconds_train")
-        unmeasured = int(table.pop("round")[0] != "0")  # commit ff833ea3 stored neither round 0 nor all costs
-        table = table.reindex(range(-unmeasured, len(table)), columns=table.columns.union([*COSTS][1:], sort=False))
         devices, summary = (json.loads((folder / f"{name}.json").read_text("utf-8")) for name in ("devices", "summary"))
         values = {name: np.array([*map(float, column)]) for name, column in table.items()}
-        devices = {
-            name: np.pad(rows, [(unmeasured, 0), (0, 0)], constant_values=np.nan) for name, rows in devices.items()
-        }
+        devices = {name: np.array(rows, float) for name, rows in devices.items()}
+        values, devices = upgrade_measurements(values, devices, [*COSTS][1:])
+        del values["round"]
         return Measured(values, devices, summary["facts"])
     except (OSError, ValueError, KeyError, AttributeError):
         raise InputError(f"{str(folder)!r} is damaged; remove it to repeat that run") from None

@@ -115,7 +115,7 @@ def test_a_run_whose_constant_an_earlier_version_trained_predicts_as_it_did(tmp_
     assert abs(before["shift"] - 1).max() > 1e-3
     np.testing.assert_allclose(predicted(stored, 0), np.load("predictions.npy"), atol=1e-5)
     settings = {"dataset": "data.npz", "include": "net.py", "models": "Net", "algorithm": "local", "optimizer": "adam"}
-    with pytest.raises(ddjax.InputError, match="corrected .*written in Flax"):
+    with pytest.raises(ddjax.InputError, match=r"corrected .*written in Flax"):
         ddjax.train(**RUN | settings | {"rounds": 8}, output_dir="run", resume=True)
     with pytest.warns(UserWarning, match="if its models are written in Flax"):
         ddjax.report("run")

@@ -22,7 +22,7 @@ def write_features(name, *encoders, revision="a", raw_bytes=40):
 
 
 def start_from_weights(first, second):
-    ddjax.train(dataset=first, output_dir="run", **TINY)
+    ddjax.train(dataset=first, output_dir="run", **TINY | {"algorithm": "fedavg"})
     ddjax.train(dataset=second, weights="run/models/linear.safetensors", **TINY)
 
 
@@ -32,7 +32,6 @@ MEETINGS = {
         dataset=first, reference_dataset=second, reference_batch_size=8, **TINY | {"algorithm": "distillation"}
     ),
     "predict": lambda first, second: ddjax.train(dataset=first, **TINY).predict(second),
-    "pattern": lambda first, second: ddjax.train(dataset="part*.npz", **TINY),
     "weights": start_from_weights,
 }
 

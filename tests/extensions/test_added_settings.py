@@ -115,7 +115,7 @@ def test_settings_take_the_keyword_and_can_be_unpickled_without_the_file():
     ("arguments", "options", "message"),
     [
         (("momentum", 0.5, ""), {}, "has a setting 'momentum' of its own; rename yours"),
-        (("byzantine", "", ""), {}, "rename"),
+        (("loss", "", ""), {}, "rename"),
         (("values", 0.5, ""), {}, "rename"),
         (("my-rate", 0.5, ""), {}, "valid in Python"),
         (("rate", None, ""), {}, "needs a default"),

@@ -187,7 +187,7 @@ def test_the_settings_of_a_method_follow_from_what_it_calls():
     exec("def gossip(net, x): return net.mix(net.compress(x))", vars(helpers))
     scales = np.ones((32, 650))  # so that the method fails with any other size
 
-    @ddjax.method
+    @ddjax.method(dimension=650)
     def indirect(s, net, step_size, on_graph=True):
         x = scales * s.x - step_size * net.grad(s.x)
         return {"x": helpers.gossip(net, x) if on_graph else net.average(x)}

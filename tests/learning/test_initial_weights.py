@@ -150,7 +150,7 @@ def test_loaded_weights_get_inputs_that_are_scaled_as_in_their_training(tmp_path
     older = table[table["age"] > 47]  # whose own mean would move the boundary to an age of 56
     assert ddjax.train(dataset=older, **common).predict(older).equals(first.predict(older))
     assert ddjax.train(dataset=older, standardize="columns", **common).summary["accuracy_mean"] < 0.8
-    with pytest.raises(InputError, match=r"about 12 times as large .* --standardize=columns"):
+    with pytest.raises(InputError, match=r"about 12 times as large .* standardize='columns'"):
         ddjax.train(dataset=table.assign(age=12 * table["age"], dose=12 * table["dose"]), **common)
 
 

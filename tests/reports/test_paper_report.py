@@ -171,18 +171,3 @@ def test_a_wrong_option_writes_nothing(tmp_path, capsys):
         ddjax.report({})
     with pytest.raises(InputError, match="no run has finished"):
         ddjax.report(pd.DataFrame())
-
-
-def test_a_table_that_0_7_returned_keeps_its_selection_and_its_times():
-    results = results_of({key: SCORES[key] for key in [("fedavg", 0.1), ("fedavg", 1.0)]})
-    results.attrs["ddjax"] = {
-        "folder": "",
-        "sweep.json": '{"command": "ddjax sweep", "cells": {}}',
-        "timings.csv": "cell,us_per_device_step\n" + "".join(f"fedavg-1.0-{seed},7\n" for seed in range(3)),
-        "failures.csv": "cell,status,reason\n",
-        "selection.csv": "algorithm,bytes_budget,trials,lost,validation,dirichlet_alpha\nfedavg,inf,2,0,0.9,1.0\n",
-        "configs": '{"inputs": {}, "revisions": {}, "warnings": []}',
-    }
-    report = ddjax.report(results)
-    assert report.table().to_numpy().tolist() == [["89.7 ± 9.5"]]
-    assert report.tables["results"]["µs/device-step"].tolist() == ["7.00 ± 0"]

@@ -19,14 +19,14 @@ pytestmark = pytest.mark.usefixtures("sketched")
 def make_method(path):
     @ddjax.method
     def scaled(s, net, step_size):
-        return {"x": net.mix(s.x) - float(path.read_text()) * step_size * net.grad(s.x)}
+        return {"x": net.mix(s.x) - float(path.read_text("utf-8")) * step_size * net.grad(s.x)}
 
     return scaled
 
 
 def test_a_round_has_one_fingerprint_for_all_execution_strategies_and_lengths(tmp_path):
     def trace(factor, **settings):
-        (tmp_path / "factor").write_text(factor)
+        (tmp_path / "factor").write_text(factor, "utf-8")
         return build(algorithm=make_method(tmp_path / "factor"), **SMALL | settings).tracer.record["round"]
 
     assert trace("1") == trace("1", rounds=50, device_chunk=2, learning_rate=0.3)
@@ -37,7 +37,7 @@ def test_a_round_has_one_fingerprint_for_all_execution_strategies_and_lengths(tm
 @pytest.mark.parametrize("function", ["train", "sweep"])
 def test_a_value_that_an_algorithm_reads_from_a_file_is_noticed(tmp_path, function):
     def run(factor):
-        (tmp_path / "factor").write_text(factor)
+        (tmp_path / "factor").write_text(factor, "utf-8")
         resume = {"resume": True} if function == "train" else {}
         method = make_method(tmp_path / "factor")
         getattr(ddjax, function)(algorithm=method, output_dir=tmp_path / "out", verbose=False, **SMALL, **resume)

@@ -187,7 +187,7 @@ def _write_tfds():
     kinds = tfds.features
     features = {"x": kinds.Tensor(shape=(2,), dtype=np.float32), "y": kinds.ClassLabel(num_classes=3)}
     features = kinds.FeaturesDict(features | {"odd": kinds.ClassLabel(num_classes=2)})
-    examples = [(n, {"x": np.float32([n / 7, n % 5]), "y": n % 3, "odd": n % 2}) for n in range(99)]
+    examples = [(n, {"x": np.float32([n / 7, n % 5]), "y": n % 3, "odd": n % 2}) for n in range(240)]
 
     class TwoLabels(tfds.core.GeneratorBasedBuilder):
         VERSION = tfds.core.Version("1.0.0")
@@ -201,7 +201,8 @@ def _write_tfds():
         def _generate_examples(self):
             yield from examples
 
-    TwoLabels(data_dir=FILES, file_format="parquet").download_and_prepare()
+    small_shards = tfds.download.DownloadConfig(num_shards=3)  # TFDS loses examples of Parquet files above 100 rows
+    TwoLabels(data_dir=FILES, file_format="parquet").download_and_prepare(download_config=small_shards)
 
 
 def is_used(keywords, name):

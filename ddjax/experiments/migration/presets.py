@@ -44,7 +44,8 @@ def restore_presets(
         return request
     candidates = [plan["presets"] for plan in plans if "presets" in plan]
     if plans and not try_continuing(request):  # which also adds the recommended values to `current`
-        candidates += [presets for plan in plans if "presets" not in plan for presets in _list_earlier_presets(plan)]
+        if any("presets" not in plan for plan in plans):
+            candidates += _list_earlier_presets()
         candidates += [{LIMIT_PRESET: 0.0} | presets for presets in candidates]  # until 0.4.0, there was no limit
         # Until commit 294d11f4, this default did not depend on `--augment`, so no sweep recorded it.
         candidates += [{WEIGHT_PRESET: Settings.distillation_weight} | presets for presets in candidates]
@@ -57,11 +58,7 @@ def restore_presets(
     return request
 
 
-def _read_changes() -> dict[str, dict[str, Any]]:
-    return json.loads(Path(__file__).with_name("earlier_presets.json").read_text("utf-8"))
-
-
-def _list_earlier_presets(plan: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """List the presets of the releases that may have written a `sweep.json`, the newest first."""
-    releases = [*itertools.accumulate(_read_changes().values(), operator.or_)]
-    return releases[:1] if "gradient_noise" in str(plan.get("cells")) else releases  # a setting that ff833ea3 added
+def _list_earlier_presets() -> list[dict[str, Any]]:
+    """List the presets of the releases that recorded none, the newest first."""
+    changes = json.loads(Path(__file__).with_name("earlier_presets.json").read_text("utf-8"))
+    return [*itertools.accumulate(changes.values(), operator.or_)]

@@ -134,7 +134,9 @@ def keep_defaults(
 
     def keep(run: SweepRun) -> SweepRun:
         for requested, defaults in configurations.values():
-            if not _classify_differences(requested | {"seed": run.values["seed"]}, run).changed:
+            seeded = requested | {"seed": run.values["seed"]}
+            has_its_name = hashed_run_name(seeded | {"target_accuracy": None}) == split_copy(run.name)[0]
+            if has_its_name or not _classify_differences(seeded, run).changed:
                 values = run.values | defaults
                 name = hashed_run_name(values) + split_copy(run.name)[1]
                 return run._replace(name=name, settings=dataclasses.replace(run.settings, **defaults), values=values)

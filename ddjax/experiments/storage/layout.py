@@ -5,8 +5,7 @@ whole or not at all:
 
 - A run of a sweep, `cells/NAME`, is complete once it has `summary.json`, which is uploaded last. No upload can
   therefore hide a finished run.
-- A checkpoint, `checkpoints/NUMBER`, holds the file `.incomplete` while it is uploaded or deleted. Commit 294d11f4
-  marked the runs of a sweep in this way too.
+- A checkpoint, `checkpoints/NUMBER`, holds the file `.incomplete` while it is uploaded or deleted.
 """
 
 import re

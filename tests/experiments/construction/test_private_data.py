@@ -32,10 +32,10 @@ def make_patients(rows, seed):
 
 
 def read_published(folder):
-    config = json.loads((folder / "config.json").read_text())
+    config = json.loads((folder / "config.json").read_text("utf-8"))
     del config["flags"]["output_dir"]
     with safe_open(next(folder.glob("models/*.safetensors")), "numpy") as file:
-        return config, file.metadata(), (folder / "partition.csv").read_text()
+        return config, file.metadata(), (folder / "partition.csv").read_text("utf-8")
 
 
 @pytest.mark.parametrize("source", ["test set", "reference table"])

@@ -27,7 +27,7 @@ ALGORITHMS = {"442a648": f"local,dsgd,distillation,{AVERAGED}", "0d0a73a": f"loc
 WITH_LOCAL_TESTS = ["de43cb1", "1987c40", "0fe83f4", "ca758137", "294d11f4", "bc3b1599", "1189b81d", "e59ce6fb"]
 WITH_LOCAL_TESTS += ["66b13f7c", "1de73b06", "e8ba0ebf", "1420d709"]
 MARKED = {"294d11f4/augmented", "bc3b1599/own_task", "ba6f7c06/texts", "ba6f7c06/regression", "1189b81d/regression"}
-MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed", "1420d709/epsilon"}
+MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed", "1420d709/epsilon", "bc3b1599/recommended"}
 
 
 @pytest.fixture(scope="module", params=ALGORITHMS)
@@ -120,7 +120,12 @@ TWO_BITS = {"algorithm": [AVERAGED, "distillation", "dsgd"], "compressor": "bits
         ("1189b81d", "regression", HOUSES, "default learning rate of regression"),
         ("535a9e15", "rules", IRIS | {"grid": RULES, "recommended": True}, "could explode"),
         ("66b13f7c", "compressed", IRIS | TWO_BITS, "error of an unbiased compressor"),
-        ("1420d709", "epsilon", IRIS | {"epsilon": 8}, "despite differential privacy"),
+        (
+            "1420d709",
+            "epsilon",
+            {"algorithm": "dsgd", "epsilon": 8, "reference_size": None, "reference_batch_size": None} | IRIS,
+            "despite differential privacy",
+        ),
         ("e8ba0ebf", "compressed", IRIS | {"algorithm": ["ds_fl", "fedavg"], "compressor": "uint8"}, "did not reach"),
     ],
 )

@@ -1,0 +1,28 @@
+"""Translation of the measurements that a run of a convergence study has stored."""
+
+from collections.abc import Iterable, Mapping
+
+import numpy as np
+
+Quantities = dict[str, np.ndarray]
+
+
+def upgrade_measurements(
+    values: Mapping[str, np.ndarray], devices: Mapping[str, np.ndarray], costs: Iterable[str]
+) -> tuple[Quantities, Quantities]:
+    """Fill with NaN what commit ff833ea3 did not store: round 0, and some of the `costs`.
+
+    Args:
+      values: name → `[T]`, with the entry `round`.
+      devices: name → `[T, N]`.
+      costs: names of the costs that a run stores today.
+    """
+    rounds = values["round"]
+    unmeasured = int(rounds[0] != 0)
+
+    def pad(array: np.ndarray) -> np.ndarray:
+        return np.insert(array, [0] * unmeasured, np.nan, axis=0)
+
+    missing = {name: np.full(len(rounds), np.nan) for name in costs if name not in values}
+    padded = {name: pad(column) for name, column in {**values, **missing}.items()}
+    return padded, {name: pad(rows) for name, rows in devices.items()}
