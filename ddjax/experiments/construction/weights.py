@@ -52,11 +52,11 @@ def read_scaling(paths: Iterable[str], shape: tuple[int, ...]) -> Scaling | None
     records = {path: schema["scaling"] for path in paths if (schema := read_schema(path))}
     if not records:
         return None
-    first, *others = records
-    for other in others:
-        if records[other] != records[first]:
+    first, *further = records
+    for path in further:
+        if records[path] != records[first]:
             raise InputError(
-                f"the weights in {first} and {other} learned from differently scaled inputs; "
+                f"the weights in {first} and {path} learned from differently scaled inputs; "
                 "take the files from one run, or choose a scaling with --standardize"
             )
     scaling = Scaling.restored(records[first])
