@@ -51,7 +51,7 @@ def run(function, mixer=None, problem=None, population=None, rounds=1, **attribu
     [
         (sharpened, "ds_fl", {"clock": "phones:1", "message_loss": 0.3}),
         (digesting, "fedmd", {"clock": "phones:1", "learning_rate_schedule": "cosine"}),
-        pytest.param(sharpened, "ds_fl", {"epsilon": 8.0}, marks=pytest.mark.second_tier("integration")),
+        pytest.param(sharpened, "ds_fl", {"epsilon": 8.0, "seed": 0}, marks=pytest.mark.second_tier("integration")),
     ],
 )
 def test_a_rule_equals_the_built_in_algorithm_in_every_column(function, algorithm, settings):

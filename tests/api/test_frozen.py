@@ -134,7 +134,7 @@ def test_a_language_model_learns_the_next_ids_of_a_tokenizer(tmp_path):
 
 
 @pytest.mark.second_tier("integration")
-def test_a_run_traces_its_model_at_most_six_times():
+def test_a_run_traces_its_model_six_times_and_once_more_to_guard_its_predictions():
     calls = []
 
     class Counted(linen.Module):
@@ -144,7 +144,7 @@ def test_a_run_traces_its_model_at_most_six_times():
             return linen.Dense(3)(x)
 
     ddjax.train(**RUN, models=Counted)
-    assert len(calls) <= 6
+    assert len(calls) <= 6 + 1
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,6 @@ import tarfile
 from functools import partial
 from pathlib import Path
 
-import jax
-import numpy as np
 import pandas as pd
 import pytest
 
@@ -44,10 +42,10 @@ def test_tuning_minimizes_the_cost_that_the_table_shows():
 
 @pytest.mark.second_tier("integration")
 def test_a_formula_knows_the_dimension_and_the_variance_of_the_compressor():
-    rates = ["1/(P + omega)", lambda P, omega=2: 1 / (P * omega)]  # a default of its own stays
+    rates = ["1/(P + omega)", lambda P, omega: 1 / (P * omega)]
     settings = {"algorithm": "diana", "dataset": "quadratic:1:12", "rounds": 20}
     result = study(**settings, compressor="unbiased_random_k:3", learning_rate=rates)
-    assert [*result.runs.step_size] == pytest.approx([1 / (12 + 12 / 3 - 1), 1 / 24])
+    assert [*result.runs.step_size] == pytest.approx([1 / (12 + 12 / 3 - 1), 1 / (12 * 3)])
     with pytest.raises(ddjax.InputError, match=r"omega, which is known only for .* unbiased"):
         study(**settings | {"algorithm": "ef21"}, learning_rate="1/(1 + omega)")
 
@@ -120,20 +118,14 @@ def test_a_report_keeps_the_title_of_a_method_that_it_does_not_import(tmp_path):
 
 @pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
-    ("name", "settings", "warning"),
+    ("name", "settings", "error"),
     [("marina", {}, "two full gradients"), ("votes", {"include": "votes.py"}, "ignored dtypes")],
 )
-def test_a_stored_method_continues(stored, name, settings, warning):
+def test_a_stored_method_with_wrong_counts_does_not_continue(stored, name, settings, error):
     settings = settings | {"dataset": "iris.csv", "target_column": "species", "models": "linear", "devices": 4}
     settings |= {"eval_every": 10, "batch_size": 0, "learning_rate": 0.05, "rounds": 40, "verbose": False}
-    with pytest.warns(UserWarning, match=warning):
-        resumed = ddjax.train(algorithm=name, **settings, output_dir=name, resume=True)
-    fresh, last = ddjax.train(algorithm=name, **settings), pd.read_csv(f"{name}.csv").iloc[-1]
-    jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-4, atol=1e-6), resumed.variables(0), fresh.variables(0))
-    assert resumed.summary["accuracy_mean"] == pytest.approx(last.accuracy_mean)
-    # The model has 15 parameters. The broadcasts of the first 20 rounds are not counted afterwards.
-    expected = last.bytes_sent_total if name == "marina" else 4 * 15 * (40 + 20 * 4)
-    assert resumed.summary["bytes_sent_total"] == expected
+    with pytest.raises(ddjax.InputError, match=error):
+        ddjax.train(algorithm=name, **settings, output_dir=name, resume=True)
 
 
 def test_a_stored_study_says_what_has_changed(stored):

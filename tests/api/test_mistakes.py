@@ -104,7 +104,9 @@ def test_a_counter_that_changes_nothing_yet_is_refused():
 @pytest.mark.second_tier("integration")
 def test_a_branch_on_an_added_setting_gives_the_same_in_train_and_sweep():
     def mine(population, mu):
-        return build_fedavg(population, "mine", Variant(aggregate=lambda up: up.losses**mu if mu > 0 else up.ids))
+        return build_fedavg(
+            population, "mine", Variant(aggregate=lambda up: Weights(up.losses**mu if mu > 0 else up.ids))
+        )
 
     add_setting("mu", 0.0, "Exponent.")
     ALGORITHMS.add(FEDERATED("mine", mine, settings={"mu": "mu"}))
@@ -134,7 +136,7 @@ def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):
 
     def aggregate(uploads, round, key):
         print(f"round {round}")
-        return uploads.losses + jax.random.uniform(key, (3,))
+        return Weights(uploads.losses + jax.random.uniform(key, (3,)))
 
     register(aggregate=aggregate, local=with_term(term))
     compiled = ddjax.train(**SMALL, verbose=False).metrics

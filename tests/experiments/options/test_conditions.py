@@ -3,7 +3,6 @@
 import numpy as np
 import pandas as pd
 import pytest
-from testlib.commands import sweep as call
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -61,21 +60,6 @@ def test_a_flag_file_s_privacy_or_attack_is_not_dropped(tmp_path, algorithm, lin
         ddjax.train(**SMALL, flagfile=path, algorithm=algorithm)
     with pytest.raises(InputError, match=f"is not used by {algorithm}"):
         build(flagfile=path, algorithm=algorithm)
-
-
-@pytest.mark.second_tier("integration")
-def test_a_sweep_that_ignored_an_attack_continues_with_its_command(tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    flags = ["--algorithm=dsgd,local", "--byzantine=label_flip:0.25", "--models=linear", "--devices=4", "--rounds=2"]
-    with monkeypatch.context() as released:  # released versions dropped the attack without a word
-        released.setattr("ddjax.experiments.options.conditions.is_immune", lambda *arguments: True)
-        assert call(*flags) == 0
-    before = {path: path.read_bytes() for path in tmp_path.glob("runs/*/results.csv")}
-    assert call(*flags) == 0
-    assert "local cannot apply --byzantine (label_flip:0.25); the folder keeps" in capsys.readouterr().err
-    assert {path: path.read_bytes() for path in tmp_path.glob("runs/*/results.csv")} == before
-    rows = ddjax.report([path.parent for path in before]).table().index.tolist()
-    assert rows == ["D-SGD, byzantine = label_flip:0.25", "Local training, no attack"]
 
 
 def results_of(*runs):

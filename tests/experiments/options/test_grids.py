@@ -112,9 +112,7 @@ def test_a_setting_that_a_user_called_grid_keeps_working():
 def test_a_packaged_file_has_the_runs_that_it_had_with_zip(name):
     def names(presets):
         request = read_flags(f"--flagfile={name}", "--seeds=1", presets=presets)
-        return {
-            run.name for run in selection.plan_trials(plan_request(request), request.take(plan.SweepSettings), print)
-        }
+        return {run.name for run in selection.plan_trials(plan_request(request), request.take(plan.SweepSettings))}
 
     kept = {run for run in names({}) if not run.startswith("student_distillation")}  # which is a later addition
     assert kept == names(stored_presets._read_changes()["ff833ea3"])
