@@ -159,5 +159,26 @@ def tree_shapes(tree: PyTree) -> PyTree:
 
 
 def stacked_bytes(x: PyTree) -> int:
-    """Count the uncompressed bytes per device in a pytree whose leaves are arrays `[N, …]` or their shapes."""
-    return sum(math.prod(leaf.shape[1:]) * jnp.dtype(leaf.dtype).itemsize for leaf in jax.tree.leaves(x))
+    """Count the uncompressed bytes per device in a pytree whose leaves are arrays `[N, …]` or their shapes.
+
+    An entry takes the bits of its dtype, and a Boolean takes one bit. Each array is rounded up to whole bytes.
+    """
+    return sum(math.ceil(math.prod(leaf.shape[1:]) * _count_bits(leaf.dtype) / 8) for leaf in jax.tree.leaves(x))
+
+
+def _count_bits(dtype: Any) -> int:
+    if jnp.issubdtype(dtype, jnp.floating):
+        return jnp.finfo(dtype).bits
+    if jnp.issubdtype(dtype, jnp.integer):
+        return jnp.iinfo(dtype).bits
+    return 1 if jnp.issubdtype(dtype, bool) else 8 * dtype.itemsize
+
+
+def fill_outside(mask: Any, x: jax.Array, value: Any) -> jax.Array:
+    """Replace the rows of `x` outside a mask, which may be `None`."""
+    return x if mask is None else jnp.where(expand_like(mask, x), x, jnp.asarray(value, x.dtype))
+
+
+def select_floats(x: PyTree) -> PyTree:
+    """Replace the arrays of integers and Booleans by `None`."""
+    return jax.tree.map(lambda leaf: leaf if jnp.issubdtype(leaf.dtype, jnp.floating) else None, x)

@@ -106,6 +106,7 @@ class Activations(NamedTuple):
       loss: `[B]` private loss.
       partner: `[B, K]` outputs of the other model, if the device trains both a private and a proxy model (see
         `learning.with_proxy`); otherwise `None`.
+      indices: `[B]` numbers of the examples among the device's own, from 0, as in the rows of `private_indices`.
     """
 
     inputs: Any
@@ -114,6 +115,7 @@ class Activations(NamedTuple):
     features: Any
     loss: jax.Array
     partner: Any = None
+    indices: Any = None
 
 
 class StepInfo(NamedTuple):
@@ -328,8 +330,9 @@ class Mixer(NamedTuple):
     fewest: int = 1
 
 
-# A value of `Info.distillation_loss`, which ends a run because its consensus rule has computed NaN.
-NAN_TARGETS = -np.inf
+# In `Info.distillation_loss`, this value ends a run because its consensus rule has computed NaN. If `Info.loss` has it,
+# too, a protocol has given negative targets to the default loss.
+INVALID_TARGETS = -np.inf
 
 
 class Info(NamedTuple):

@@ -12,7 +12,8 @@ from ddjax.algorithms.heterogeneous import (
     upload_class_means,
 )
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.weaknesses import warn_of_common_test_set, warn_of_fewer_than_four_bits
 from ddjax.errors import check_number
@@ -45,8 +46,8 @@ def fed_distill(
       InputError: the task is regression, or a learner uses DP-SGD.
 
     Examples:
-      >>> ddjax.fed_distill(population).message_bytes(problem).up  # 10 outputs and a class, for each class
-      {'class mean': 44}
+      >>> ddjax.fed_distill(population).message_bytes(problem).up  # 10 outputs per class, and a bit for each class
+      {'class mean': 40, 'class mean (mask of rows)': 2}
     """
     check_number("extra_loss_weight", extra_loss_weight)
     class_means.check_class_means(population, "fed_distill")
@@ -72,7 +73,7 @@ def _sum_soft_decisions(seen: Activations, weights: jax.Array) -> tuple[jax.Arra
     return class_means.sum_by_class(jax.nn.softmax(seen.outputs), seen.labels, weights, seen.outputs.shape[1])
 
 
-_CONTENTS = {"class mean": "the mean {decisions} for the examples of one class"}
+_CONTENTS = {"class mean": "the mean {decisions} for the examples of each class"}
 ALGORITHMS.add(
     HETEROGENEOUS(
         "fed_distill",

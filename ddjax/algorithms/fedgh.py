@@ -12,7 +12,8 @@ from ddjax.algorithms.heterogeneous import (
     upload_class_means,
 )
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.weaknesses import warn_of_common_test_set, warn_of_fewer_than_four_bits
 from ddjax.errors import check_number
@@ -52,7 +53,7 @@ def fedgh(
     Examples:
       >>> sizes = ddjax.fedgh(population).message_bytes(problem)
       >>> sizes.up, sizes.down
-      ({'prototype': 260}, {'last layer': 2600})
+      ({'prototype': 256, 'prototype (mask of rows)': 2}, {'last layer': 2600})
     """
     check_number("server_epochs", server_epochs, 1)
     class_means.check_class_means(population, "fedgh")
@@ -70,7 +71,7 @@ def fedgh(
         schedule = population.batch_size, server_epochs, server_learning_rate
         head = class_means.fit_to_class_means(_head_loss, state.server, net._keys.reference, sent, *schedule)
         # A device that misses this round gets the head with the next round in which it takes part.
-        received, _ = net._transmit("down", replicate_tree(head, 1), net.participants, None, "last layer")
+        received, _ = net._transmit("down", replicate_tree(head, 1), None, None, "last layer")
         net.devices = heads.write(net.devices, jax.tree.map(lambda leaf: leaf[0], received))
         return {"server": head}
 
@@ -90,7 +91,7 @@ ALGORITHMS.add(
         traits={"personal", "head"},
         settings={name: name for name in ("server_learning_rate", "server_epochs", "compressor")},
         contents={
-            "prototype": "the mean features of one class (one message per class)",
+            "prototype": "the mean features of each class",
             "last layer": "parameters of the last layer",
         },
         defaults={"server_learning_rate": 0.01},

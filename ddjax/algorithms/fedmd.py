@@ -6,7 +6,8 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
 from ddjax.algorithms.weaknesses import (
     warn_of_fewer_than_four_bits,

@@ -16,7 +16,8 @@ from ddjax.algorithms.heterogeneous import (
     upload_class_means,
 )
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.weaknesses import warn_of_common_test_set, warn_of_fewer_than_four_bits
 from ddjax.errors import check_number
@@ -57,8 +58,8 @@ def fedproto(
         layer of a model is not a plain dense layer, or if it has as many inputs as outputs.
 
     Examples:
-      >>> ddjax.fedproto(population).message_bytes(problem).up  # 64 features and a class, for each class
-      {'prototype': 260}
+      >>> ddjax.fedproto(population).message_bytes(problem).up  # 64 features per class, and a bit for each class
+      {'prototype': 256, 'prototype (mask of rows)': 2}
     """
 
     def combine(key: jax.Array, sent: ClassMeans, former: ClassMeans, server: tuple) -> tuple[ClassMeans, tuple]:
@@ -101,7 +102,7 @@ def fedtgp(
 
     Examples:
       >>> ddjax.fedtgp(population).message_bytes(problem).down
-      {'prototype': 260}
+      {'prototype': 256, 'prototype (mask of rows)': 2}
     """
     check_number("server_epochs", server_epochs, 1)
 
@@ -180,7 +181,7 @@ def _build_prototypes(
         prototypes, params = combine(net._keys.reference, upload_class_means(net, "prototype", means), former, params)
         # Devices predict with the prototypes as the next round delivers them.
         present = prototypes.present
-        (means,), _, _ = net._encode(prototypes.means[None], by_row=True)
+        (means,), _ = net._encode(prototypes.means[None], present[None])
         # The nearest prototype has the largest `2 P·f − ‖P‖²`, so the last layer of a model can find it.
         nearest = Head(2 * means.T, jnp.where(present, -jnp.square(means).sum(1), _NEVER))
         if not heads.has_bias:
@@ -192,7 +193,7 @@ def _build_prototypes(
     return build_protocol(setup, step, start, SHARED)
 
 
-_CONTENTS = {"prototype": "the mean features of one class (one message per class)"}
+_CONTENTS = {"prototype": "the mean features of each class"}
 _SETTINGS = {name: name for name in ("extra_loss_weight", "server_learning_rate", "server_epochs", "compressor")}
 _ENTRY = partial(HETEROGENEOUS, contents=_CONTENTS, traits={"personal", "head"})
 ALGORITHMS.add(

@@ -7,7 +7,8 @@ import optax
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.algorithms.heterogeneous import HETEROGENEOUS, SHARED, Devices, State, average_changes, train_participants
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER
 from ddjax.algorithms.server_link import init_residuals
 from ddjax.errors import InputError, check_number

@@ -12,6 +12,7 @@ from ddjax.algorithms.registry import SENDING, UNTIMED, AlgorithmEntry
 from ddjax.algorithms.server_link import Residuals, server_link
 from ddjax.learning import LossTerm, Population
 from ddjax.learning.class_means import ClassMeans
+from ddjax.mixing.messages import Message
 from ddjax.stacked import replicate_tree
 from ddjax.types import Device, PyTree
 
@@ -40,18 +41,18 @@ def train_participants(
     """Train the devices that the server reaches, with fresh optimizers; return what a loss term has collected."""
     pairs = zip(population.groups, net.devices, strict=True)
     net.devices = tuple(jax.vmap(group.learner.restart)(stacked.params) for group, stacked in pairs)
-    return net._train(population, net._reached, term, arrays)
+    return net._train(population, active=net._reached, term=term, arrays=arrays)
 
 
 def upload_class_means(net: ProtocolOperations, name: str, local: ClassMeans) -> ClassMeans:
-    """Send each of the devices' class means `[N, K, d]` as a message, and return them as the server receives them."""
+    """Send the devices' class means `[N, K, d]`, and return them as the server receives them."""
     (means,), _ = net.gather(local.means, mask=local.present, name=name)
     return local._replace(means=means)
 
 
 def download_class_means(net: ProtocolOperations, name: str, common: ClassMeans) -> ClassMeans:
-    """Send each of the server's class means `[K, d]` as a message, and return the devices' copies."""
-    means = net.answer(common.means[None], mask=net.participants[:, None] & common.present, name=name)
+    """Send the server's class means `[K, d]`, and return the devices' copies."""
+    means = net.answer(common.means[None], mask=common.present[None], name=name)
     return ClassMeans(means, replicate_tree(common.present, len(means)))
 
 
@@ -63,8 +64,10 @@ def average_changes(
     turn = net._keys, net._round, net.problem, net._reached
     mean, residuals = aggregate_at_server(net.population, link, *turn, start, x, residuals, equal_weights=equal_weights)
     sizes = link.message_bytes(name, x)
-    for direction in "up", "down":
-        net._count(direction, name, getattr(sizes, direction)[name], net.participants.astype(jnp.int32))
+    compressor = None if link.compressor else ""
+    net._count("up", Message(sizes.up[name], name, compressor=compressor), net.participants.astype(jnp.int32))
+    download = Message(sizes.down[name], name, compressor="" if link.partial else compressor)
+    net._count("down", download, jnp.ones(net.population.size, jnp.int32))
     return link.down(net._keys.mix, start, mean, residuals)
 
 

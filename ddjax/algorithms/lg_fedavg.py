@@ -5,7 +5,8 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.heterogeneous import HETEROGENEOUS, SHARED, State, average_changes, train_participants
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER
 from ddjax.algorithms.server_link import init_residuals
 from ddjax.learning import Population

@@ -11,7 +11,9 @@ from ddjax.algorithms.fedavg import average_clients, replicate_tree
 from ddjax.algorithms.heterogeneous import HETEROGENEOUS, SHARED, Devices, State, train_participants
 from ddjax.algorithms.parameter_exchange import concatenate_params, group_by_architecture
 from ddjax.algorithms.protocols.algorithm import build_protocol
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.dry_run import DryRun
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.learning import Population
@@ -58,14 +60,13 @@ def average_per_architecture(
         )
 
     def upload(net: ProtocolOperations, params: list[PyTree]) -> list[PyTree]:
-        gather = partial(net.gather, mask=net.participants)
+        gather = partial(net.gather, mask=net._reached)  # a device that has missed its model does not answer
         values = [gather(x, group=number, name=kinds[places[number]])[0] for number, x in enumerate(params)]
         return jax.tree.map(lambda leaf: leaf[0], values)
 
     def broadcast(net: ProtocolOperations, models: list[PyTree]) -> list[PyTree]:
         received = {
-            place: net.answer(models[place], mask=net.participants, group=number, name=kinds[place])
-            for number, place in places.items()
+            place: net.answer(models[place], group=number, name=kinds[place]) for number, place in places.items()
         }
         return jax.tree.map(lambda leaf: leaf[:1], [*received.values()])
 
@@ -96,7 +97,7 @@ def average_per_architecture(
             average_clients(concatenate_params(trained, numbers), model, ids, net.problem, net._reached)
             for (numbers, ids), model in zip(architectures, former, strict=True)
         ]
-        models = fuse(net, trained, models) if fuse and not net._is_dry_run else models
+        models = fuse(net, trained, models) if fuse and not isinstance(net, DryRun) else models
         if compressor:
             received, down = send_changes(partial(broadcast, net), replicate_tree(models, 1), former, down)
             models = jax.tree.map(lambda leaf: leaf[0], received)

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.mixing import Compressor
-from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.compression import require_contraction
+from ddjax.mixing.messages import WHOLE, encode_with_feedback, price_message
 from ddjax.networks import Faulty
 from ddjax.stacked import select_devices, stacked_bytes
 from ddjax.types import Problem, PyTree, Traffic
@@ -50,7 +50,7 @@ class ServerLink(NamedTuple):
             return x, lost
         devices, server = lost
         before = take_rows(devices, ids)
-        sent, after = compress_with_error_feedback(self.compressor, key, jax.tree.map(jnp.subtract, x, last), before)
+        sent, after, _ = encode_with_feedback(self.compressor, key, jax.tree.map(jnp.subtract, x, last), before)
         if reached is not None:
             after = select_devices(reached[ids], after, before)
         devices = put_rows(devices, ids, after)
@@ -66,7 +66,7 @@ class ServerLink(NamedTuple):
             return x, lost
         devices, server = lost
         change = jax.tree.map(lambda x, last: (x - last)[None], x, last)
-        sent, server = compress_with_error_feedback(self.compressor, jax.random.fold_in(key, 1), change, server)
+        sent, server, _ = encode_with_feedback(self.compressor, jax.random.fold_in(key, 1), change, server)
         return jax.tree.map(lambda last, sent: last + sent[0], last, sent), (devices, server)
 
     def message_bytes(self, kind: str, x: PyTree) -> Traffic:
@@ -74,7 +74,7 @@ class ServerLink(NamedTuple):
 
         A message contains one device's slice of `x` `[N, …]`.
         """
-        size = compressed_bytes(self.compressor, x)
+        size = price_message(self.compressor, x).sizes[WHOLE]
         return Traffic(up={kind: size}, down={kind: stacked_bytes(x) if self.partial else size})
 
 

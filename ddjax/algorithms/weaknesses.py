@@ -99,14 +99,6 @@ def warn_of_oscillation(run: Any) -> str:
     )
 
 
-def warn_of_silent_rule(run: Any) -> str:
-    """Warn if the consensus rule sends nothing."""
-    outline = run.algorithm.extras.get("_rule_outline")
-    if not outline or outline(run.problem).arrays:
-        return ""
-    return f"--consensus={run.resolved.settings.consensus} does not call net.mix or net.gather, so no bytes are counted"
-
-
 def warn_of_invalid_targets(run: Any) -> str:
     """Warn if a user's consensus rule turns soft decisions into targets that are no probabilities."""
     settings = run.resolved.settings

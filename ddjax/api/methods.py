@@ -87,6 +87,7 @@ def protocol(
     server_model: str = "",
     predicts: str = "devices",
     sends_probabilities: bool = False,
+    common_start: bool = True,
     title: str = "",
 ) -> Any:
     """Turn a function `(state, net, …) → dict`, which computes one round of any algorithm, into an algorithm.
@@ -101,12 +102,13 @@ def protocol(
       function: the protocol, if the decorator has no arguments.
       state: `(net) → dict`, which returns the initial variables: any pytrees, such as further models with their
         optimizers. It may name parameters of the protocol after `net`.
-      graph: whether devices have neighbours, to which `net.mix` and `net.gather` send.
+      graph: whether devices have neighbours, to which `net.mix` and `net.gather` send; `net.mix` uses the run's mixer.
       reference: who holds the reference set: the `devices`, only the `server`, or `none`.
       reference_labels: whether the protocol sees the labels of the reference set, which its reports then say.
       server_model: default of the setting `server_model`, if the server has a model.
       predicts: whether the models of the `devices` or the model of the `server` are evaluated and saved.
       sends_probabilities: whether devices send only soft decisions, so that attackers forge probabilities.
+      common_start: whether all models of one architecture start equal, as averaging their parameters requires.
       title: name in tables and figures; by default, the name of the function.
 
     Returns:
@@ -126,7 +128,7 @@ def protocol(
     options = state, graph, reference, reference_labels, server_model, predicts, sends_probabilities
 
     def register(function: Callable) -> AlgorithmEntry:
-        return _register_algorithm(make_protocol_entry(Protocol(function, *options), title), function)
+        return _register_algorithm(make_protocol_entry(Protocol(function, *options), title, common_start), function)
 
     return register(function) if function else register
 

@@ -183,7 +183,7 @@ def _locate_difference(first: Any, second: Any, changed: set) -> str | None:
     """Return the user's line at which two jaxprs first differ; empty if the line is unknown, `None` if they agree."""
     for a, b in itertools.zip_longest(first.eqns, second.eqns):
         if a is None or b is None or a.primitive is not b.primitive:
-            return _locate_equation(a or b)
+            return locate_equation(a or b)
         differs = [
             not _is_equal(x.val, getattr(y, "val", None)) if is_literal(x) else x in changed
             for x, y in zip(a.invars, b.invars, strict=False)
@@ -191,9 +191,9 @@ def _locate_difference(first: Any, second: Any, changed: set) -> str | None:
         for inner, twin in zip(list_inner_programs(a.params), list_inner_programs(b.params), strict=False):
             passed = {variable for variable, flag in zip(inner.invars, differs, strict=False) if flag}
             if (inner is not twin or passed) and (place := _locate_difference(inner, twin, passed)) is not None:
-                return (_locate_equation(a) or place) if inner is twin else (place or _locate_equation(a))
+                return (locate_equation(a) or place) if inner is twin else (place or locate_equation(a))
         if any(differs) or _select_numbers(a.params) != _select_numbers(b.params):
-            return _locate_equation(a)
+            return locate_equation(a)
     return None
 
 
@@ -203,7 +203,7 @@ def _select_numbers(params: dict[str, Any]) -> str:
     return repr([item for part in parts for item in part if isinstance(item, int | float)])
 
 
-def _locate_equation(equation: Any) -> str:
+def locate_equation(equation: Any) -> str:
     """Return the line of a user's code that made an equation of a jaxpr; empty if there is none."""
     frames = equation.source_info.traceback.frames if equation.source_info.traceback else []
     inside = itertools.takewhile(lambda frame: not frame.function_name.endswith("._trace"), frames)

@@ -24,7 +24,7 @@ from ddjax.experiments.construction.factory import black_pixel
 from ddjax.experiments.construction.inputs import device_groups, group_labels, weight_files
 from ddjax.experiments.construction.meshes import count_training_devices
 from ddjax.experiments.descriptions import customization, execution_strategies, privacy
-from ddjax.experiments.descriptions.messages import count_decisions, fault_lines, message_lines, reads_reference
+from ddjax.experiments.descriptions.messages import count_decisions, fault_lines, message_lines
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, format_score
 from ddjax.experiments.formatting.units import (
     common_unit,
@@ -264,9 +264,9 @@ def _describe_execution(experiment: Experiment) -> str:
         )
         models.append((spec.model, strategy._replace(examples=group.learner.micro_batch or None)))
     mixes, messages = experiment.resolved.entry.mixes, None
-    if experiment.simulation.message_bytes.peer and mixes == "parameters":
+    if experiment.simulation.message_bytes.peer and mixes == "parameters" and len(experiment.population.groups) == 1:
         messages = simulation.shapes.state.devices[0].params
-    elif experiment.simulation.message_bytes.peer and mixes:
+    elif experiment.simulation.message_bytes.peer and mixes not in ("", "parameters"):
         shape = settings.devices, _reference_batch(experiment), count_decisions(experiment)
         messages = jax.ShapeDtypeStruct(shape, working_dtype())
     text = execution_strategies.describe_strategies(simulation, models, messages)["forms_picked"]
@@ -306,6 +306,8 @@ def data_lines(experiment: Experiment) -> list[str]:
         if examples["reference"]
         else f"reference  none; disagreement is measured on the {examples['evaluated_on']} inputs"
     )
+    if examples["reference"] and not experiment.simulation.reference_bytes:
+        lines[-1] = f"reference  from {reference['source']}{extent}; it is not sent to the devices"
     if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
         lines[-1] += f"; disagreement is measured on {sample} of its examples"
     settings = experiment.settings
@@ -314,7 +316,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         withheld
         and settings.evaluate_on != "training"
         and not (settings.audit or learns_from_reference(experiment.resolved.entry))
-        and not reads_reference(experiment.simulation)
+        and not experiment.simulation.reads_reference()
     ):
         remedy = "set --reference_dataset=none"
         if settings.reference_size:
@@ -532,11 +534,14 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
         figures = (getattr(score, kind)() for kind in ("mean", worst, best, "std"))
         lines.append(f"{name:{width}}" + "".join(f"{format_score(metric, figure):>9}" for figure in figures))
     ensemble = "soft decision" if last.metric == "accuracy" else "prediction"
-    sent = {"per device": summary["bytes_sent_per_device"], "in all": summary["bytes_sent_total"]}
+    reference = summary["bytes_reference"]
+    sent = {"per device": summary["bytes_sent_per_device"], "in all": summary["bytes_sent_total"] + reference}
+    if reference:
+        sent["of which to distribute the reference set"] = reference
     if summary["bytes_sent_server"]:
         sent["of which by the server"] = summary["bytes_sent_server"]
     targets = summary["target_accuracy"]
-    unit = common_unit([*sent.values(), *(met["bytes_sent_per_device"] for met in targets.values() if met)])
+    unit = common_unit([*sent.values(), *(met["bytes_sent_total"] + reference for met in targets.values() if met)])
     rows = [
         ("ensemble", format_score(last.metric, last.ensemble_score), f"{last.metric} of the devices' mean {ensemble}"),
         ("disagreement", f"{last.disagreement:.3g}", f"mean squared distance from the mean {ensemble}"),
@@ -593,9 +598,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     for target, met in targets.items():
         reached = "not reached"
         if met:
-            reached = (
-                f"reached in round {met['round']:,}, {format_bytes(met['bytes_sent_per_device'], unit)} sent per device"
-            )
+            total = format_bytes(met["bytes_sent_total"] + reference, unit)
+            reached = f"reached in round {met['round']:,}, with {total} sent in all"
             reached += "".join(
                 f", {format_simulated_time(met[f'seconds_{profile}'])} on {profile}" for profile in last.seconds
             )

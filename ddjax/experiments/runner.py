@@ -17,7 +17,6 @@ from ddjax.backend.sharding import to_host
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment, load_reference_labels
-from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.descriptions.weaknesses import describe_collapse
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.parameters import setting_fields
@@ -210,7 +209,7 @@ class Run:
         self.state = run = RunState(experiment, [*map(dict, earlier_rows)], Progress(0, 0.0, 0.0), **attributes)
         self.trained = False
         self._callbacks = callbacks
-        self._reference = reference_bytes(experiment)
+        self._reference = experiment.simulation.reference_bytes
         self._recorded: Evaluation | None = None
         self._added: dict[str, Any] = {}
         self._stored_row: Mapping[str, Any] = {}

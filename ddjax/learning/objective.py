@@ -157,8 +157,9 @@ class DeviceObjective:
             return gradients, {}, StepInfo(loss, jnp.zeros_like(loss), None)
         x, y, share = self._weigh_examples(batch)
         private = self._make_private_loss(batch, distills, key, term)
+        examples = (x, y, jnp.arange(len(share)), share) if term else (x, y, share)
         (total, (statistics, example_losses, seen)), gradients = accumulate_gradients(
-            private, self.micro_batch, params, x, y, share
+            private, self.micro_batch, params, *examples
         )
         if not term:
             return gradients, statistics, StepInfo(total, jnp.zeros_like(total), None)
@@ -196,11 +197,14 @@ class DeviceObjective:
             out, statistics = model.train(params, x, key, batch[2])
             return model.as_rows(out, x, training=True), (out, statistics)
 
-        def with_term(params: PyTree, x: jax.Array, y: jax.Array, share: jax.Array) -> tuple[jax.Array, PyTree]:
+        def with_term(params: PyTree, x: jax.Array, y: jax.Array, places: jax.Array, share: jax.Array) -> tuple:
+            """Give the term the `places` of the examples in the minibatch as their indices."""
             assert term
             (rows, (out, statistics)), features = call_with_features(compute_rows, params, x)
             loss = adjusted_loss(out, y)
-            seen = (_JointActivations if model.has_joint_loss else Activations)(x, y, rows, features, loss)
+            seen = (_JointActivations if model.has_joint_loss else Activations)(
+                x, y, rows, features, loss, indices=places
+            )
             total = ((loss + term(seen)) * share).sum()
             return total, (statistics, loss, seen._replace(inputs=None))
 

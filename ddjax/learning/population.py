@@ -507,7 +507,7 @@ class _DeviceTrainer(NamedTuple):
             divisor = jnp.maximum(steps, 1)
             steps = jnp.where(part.active, steps, 0)
 
-        take_step = partial(self._take_step, self._make_batch_loader(shared, part), shared.reference, part, first_step)
+        take_step = partial(self._take_step, self._make_batch_loader(shared, part), shared, part, first_step)
         zeros = jax.tree.map(jnp.zeros_like, device.params) if self.correct else None
         decisions = None if part.targets is None else jnp.zeros_like(part.targets)
         start = _StepCarry(device, zeros, decisions, part.carried)
@@ -540,7 +540,7 @@ class _DeviceTrainer(NamedTuple):
     def _take_step(
         self,
         load_batch: Callable[[jax.Array], tuple],
-        reference: jax.Array | None,
+        shared: _SharedInputs,
         part: _DeviceInputs,
         first_step: jax.Array,
         carry: _StepCarry,
@@ -552,8 +552,9 @@ class _DeviceTrainer(NamedTuple):
         device = carry.device
         key, batch = load_batch(number)
         count = first_step + number
-        public = (reference, part.targets) if part.mask is None else (reference, part.targets, part.mask)
-        options = self._collect_options(part, count)
+        public = (shared.reference, part.targets, *(() if part.mask is None else [part.mask]))
+        indices = self._number_examples(shared.key, part, number) if term else None
+        options = self._collect_options(part, count, indices)
         gradient, info = learner.gradient(key, device.params, batch, *public, **options)
         corrected = self._correct_gradient(key, gradient, device.params, part.correction)
 
@@ -579,13 +580,23 @@ class _DeviceTrainer(NamedTuple):
         collected = None
         if term and term.collect and info.activations:
             x, _, weight = batch[:3]
-            collected = term.collect(info.activations, jnp.ones(len(x)) if weight is None else weight)
+            collected = term.collect(
+                _with_indices(info.activations, indices), jnp.ones(len(x)) if weight is None else weight
+            )
         summands = info.loss, info.distillation_loss, collected
         return _StepCarry(device, gradient_sum, info.soft_decisions, carried), summands
 
-    def _collect_options(self, part: _DeviceInputs, count: jax.Array) -> dict[str, Any]:
+    def _number_examples(self, key: jax.Array, part: _DeviceInputs, number: jax.Array) -> jax.Array:
+        """Draw a step's minibatch again, as numbers among the device's examples; XLA drops this if nothing reads it."""
+        numbers = jnp.arange(len(self._list_rows(part.indices)))
+        sizes = self.population.batch_size, self.population.local_epochs
+        return make_minibatch_sampler(jax.random.fold_in(key, part.number), numbers, part.size, *sizes)(number).rows
+
+    def _collect_options(self, part: _DeviceInputs, count: jax.Array, indices: Any) -> dict[str, Any]:
         """Return the keywords of `Learner.gradient`, after `count` steps of the schedule."""
-        options: dict[str, Any] = {"term": partial(_compute_term, self.term.loss, part.arrays)} if self.term else {}
+        options: dict[str, Any] = {}
+        if self.term:
+            options["term"] = partial(_compute_term, self.term.loss, part.arrays, indices)
         options |= part.options
         if self.learner.step_sizes and part.targets is not None:
             # All steps of a round pull toward the same targets, so they share the limit.
@@ -601,13 +612,18 @@ class _DeviceTrainer(NamedTuple):
         return fill_missing(self.learner.trained(corrected), gradient)
 
 
-def _compute_term(loss: Callable, arrays: PyTree, seen: Activations) -> jax.Array:
+def _with_indices(seen: Activations, indices: Any) -> Activations:
+    """Replace the places in the minibatch by the examples' `indices`; a user's learner may not give such places."""
+    return seen._replace(indices=indices if seen.indices is None else indices[seen.indices])
+
+
+def _compute_term(loss: Callable, arrays: PyTree, indices: Any, seen: Activations) -> jax.Array:
     """Call the function of a `LossTerm`, and refuse a result that would silently broadcast against the loss."""
     try:
         inspect.signature(loss).bind(seen, arrays)
     except TypeError:
         raise InputError(f"{locate_function(loss)}: a loss term must take the two arguments (batch, arrays)") from None
-    values = call_on_values_first(loss, seen, arrays)
+    values = call_on_values_first(loss, _with_indices(seen, indices), arrays)
     if values is None or jnp.shape(values) not in ((), (1,), seen.labels.shape[:1]):
         got = "None" if values is None else f"the shape {list(values.shape)}"
         raise InputError(f"{locate_function(loss)}: a loss term must return one number per example, got {got}")

@@ -172,7 +172,7 @@ def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
     """Return a compressor for classes that leaves messages of another width than `classes` uncompressed."""
 
     def choose(shape: tuple[int, ...]) -> Compressor:
-        return compressor if shape[-1] == classes else identity()
+        return compressor if len(shape) > 1 and shape[-1] == classes else identity()
 
     compress = _ForClasses(lambda key, x: choose(x.shape).compress(key, x))
     return Compressor(compress, lambda shape: choose(shape).message_bytes(shape))

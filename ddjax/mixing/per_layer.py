@@ -17,6 +17,9 @@ from ddjax.types import PyTree
 Shape = tuple[int, ...]
 View = Literal["vectors", "arrays", "matrices"]
 _OUTPUTS_FIRST = re.compile(r"(^|\.)weight(_[a-z]+)?(\.|$)")  # the names of kernels in PyTorch and Equinox
+_INTO_HEADS = re.compile(
+    r"(^|\.)(query|key|value)\.kernel(\.|$)"
+)  # Flax's attention: [features, heads, size of a head]
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -41,7 +44,7 @@ def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
       view: what the compressor gets: flat `vectors`; `arrays` with their own shapes; or `matrices`, in which an array
         with more than two axes is reshaped to two, and a vector stays a vector. One side of such a matrix is the axis
         of the output channels. That is the first axis of an array named `weight`, as in PyTorch, and otherwise the last
-        axis, as in Flax. Of three axes, the first stands alone if it is longer than the last, as in Flax's attention.
+        axis, as in Flax. In the kernels `query`, `key` and `value` of Flax's attention, the last two axes are outputs.
 
     Raises:
       InputError: the view is unknown.
@@ -88,7 +91,7 @@ def matrix_shape(name: str, shape: Shape) -> Shape:
         return shape or (1,)
     if _OUTPUTS_FIRST.search(name):
         return shape[0], math.prod(shape[1:])
-    if len(shape) == 3 and shape[0] > shape[2]:  # [features, heads, size of a head]
+    if len(shape) == 3 and _INTO_HEADS.search(name):
         return shape[0], shape[1] * shape[2]
     return math.prod(shape[:-1]), shape[-1]
 

@@ -33,6 +33,7 @@ def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Seq
         *_describe_formulas(results, runs, stated),
         *_describe_weight_rules(runs),
         *_describe_seen_labels(results, runs),
+        *_describe_scored_servers(results, runs),
         *_describe_outdated_runs(results, runs),
     ]
 
@@ -156,6 +157,12 @@ def _describe_seen_labels(results: ResultTable, runs: pd.DataFrame) -> list[str]
     labelled = [name for name in runs.index if name in results.records and results.records[name].saw_labels]
     titles = [find_title(runs, algorithm) for algorithm in runs.loc[labelled, "algorithm"].unique()]
     return [f"{join_with_and(titles)} saw the labels of the reference set."] if titles else []
+
+
+def _describe_scored_servers(results: ResultTable, runs: pd.DataFrame) -> list[str]:
+    scored = [run for run in runs.index if run in results.records and results.records[run].scored_server_model]
+    titles = [find_title(runs, algorithm) for algorithm in runs.loc[scored, "algorithm"].unique()]
+    return [f"The scores of {join_with_and(titles)} are those of the server's model."] if titles else []
 
 
 def _describe_outdated_runs(results: ResultTable, runs: pd.DataFrame) -> list[str]:

@@ -38,6 +38,7 @@ class RunRecord(NamedTuple):
       rule_title: the title of the user's consensus rule, if it has one.
       owners: name → the entry to which it belongs, for the parameters of the user's entries.
       outdated: the version of ddjax that computed the run, if its results have an error that was corrected since.
+      scored_server_model: the name of the server's model, if all scores are those of this model.
     """
 
     revision: int
@@ -48,6 +49,7 @@ class RunRecord(NamedTuple):
     rule_title: str = ""
     owners: Mapping[str, str] = {}
     outdated: str = ""
+    scored_server_model: str = ""
 
 
 class SweepRecord(NamedTuple):
@@ -98,6 +100,7 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
             config.get("rule_title", ""),
             config.get("parameter_owners", {}),
             config["versions"]["ddjax"] if name in errors else "",
+            config.get("scored_server_model", ""),
         )
         for name, config in configs.items()
     }

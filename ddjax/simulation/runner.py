@@ -272,8 +272,9 @@ def add_simulated_time(
 ) -> Evaluation:
     """Return `evaluation` with its simulated time and energy, if the simulation has a clock."""
     if isinstance(activity := getattr(state, "activity", None), Activity):
-        return add_activity(evaluation, activity, simulation.problem.timing)
-    return simulation.timing.timed(evaluation, last, totals) if simulation.timing else evaluation
+        return add_activity(evaluation, activity, simulation.problem.timing, simulation.reference_bytes)
+    timing = simulation.timing
+    return timing.timed(evaluation, last, totals, simulation.reference_bytes) if timing else evaluation
 
 
 def run(

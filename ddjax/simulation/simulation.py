@@ -21,7 +21,7 @@ from ddjax.backend.unstable import (
     open_program,
 )
 from ddjax.backend.waits import waiting_for
-from ddjax.errors import DivergedError
+from ddjax.errors import DivergedError, InputError
 from ddjax.networks import Faulty
 from ddjax.simulation.accounting import add_counts, check_message_kinds
 from ddjax.simulation.divergence import FACTOR, DivergenceMonitor, init_divergence_monitor
@@ -31,7 +31,7 @@ from ddjax.simulation.programs import Program
 from ddjax.simulation.set_scores import add_set_scores
 from ddjax.simulation.timing import Timing
 from ddjax.stacked import tree_shapes
-from ddjax.types import NAN_TARGETS, Algorithm, Info, Problem, Traffic
+from ddjax.types import INVALID_TARGETS, Algorithm, Info, Problem, Traffic
 
 ProgramName = Literal["init", "begin", "advance", "measure"]
 _ACCURATE_STEPS = 1000  # up to which plain sums in float32 keep five digits
@@ -101,7 +101,12 @@ class Totals(NamedTuple):
         if (failed := np.asarray(self.failed)).any():
             device = int(failed.argmax())
             level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
-            if np.asarray(self.info.distillation_loss)[device] == NAN_TARGETS:
+            if np.asarray(self.info.loss)[device] == np.asarray(self.info.distillation_loss)[device] == INVALID_TARGETS:
+                raise InputError(
+                    f"in round {int(round)}, net.distill got negative targets, but its default loss needs "
+                    "probabilities; apply a softmax to logits, or pass your own loss"
+                )
+            if np.asarray(self.info.distillation_loss)[device] == INVALID_TARGETS:
                 raise DivergedError(int(round), device, has_nan_targets=True)
             if not np.isfinite(level):
                 is_first_step = int(round) == 1 and np.asarray(self.info.steps)[device] == 1
@@ -261,6 +266,7 @@ class Simulation:
     ):
         self.mesh = mesh or sharding.make_device_mesh()
         self.hyperparameters = hyperparameters
+        self.reference_bytes = 0  # which all devices together receive before the first round
         # A function that is mapped over several shards must not close over a traced value.
         compiles_values = compiles_values or self.mesh.size > 1
         is_faulty = isinstance(problem.network, Faulty)
@@ -283,6 +289,19 @@ class Simulation:
         self.timing = timing and self._place(timing)
         self.shapes = Snapshot(state, info.messages, _infer_totals_shapes(info, timing), 0.0)
         self._compile(self.traced)
+
+    def reads_reference(self) -> bool:
+        """Return whether the computation of a training round reads the reference set."""
+        state, problem = jax.tree.map(lambda leaf: False, (self.shapes.state, self.problem))
+        reference = jax.tree.map(lambda leaf: True, problem.reference)
+        numbers = jax.tree.map(lambda leaf: False, self.hyperparameters)
+        marks = [
+            False,
+            *jax.tree.leaves((state, problem._replace(reference=reference), numbers)),
+        ]  # the first is the key
+        program = open_program(self.traced)
+        read = {id(variable) for equation in program.eqns for variable in equation.invars}
+        return any(mark and id(variable) in read for mark, variable in zip(marks, program.invars, strict=True))
 
     @property
     def algorithm(self) -> Algorithm:

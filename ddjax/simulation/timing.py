@@ -25,6 +25,8 @@ _JITTER_STREAM = 0x717E  # so that no other draw of a round has the same key
 class Timing:
     """Speed and power draw of `N` devices under `P` hardware profiles, from which time and energy are simulated.
 
+    Before the first round, all devices download the reference set at the same time, if the algorithm sends it.
+
     Rounds are synchronous. In a round, a device computes, sends all its messages at once, and waits for its neighbours'
     messages. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes. Below,
     `step_n` is row `n` of the attribute `step`, and likewise for the other attributes.
@@ -191,17 +193,25 @@ class Timing:
             return jnp.where(received > 0, jnp.maximum(start, arrived), start)
         return jnp.where(received > 0, jnp.maximum(done, arrived), done)
 
-    def timed(self, evaluation: Any, last: Any, totals: Any) -> Any:
+    def download(self, size: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return the seconds and the joules per device `[P]` with which all devices receive `size` bytes in all."""
+        host = jax.tree.map(to_host, self)
+        seconds = host.receive.astype(float) * size / len(host.receive)
+        return (seconds + (size > 0) * host.latency / 2).max(0), (host.radio_watts * seconds).mean(0)
+
+    def timed(self, evaluation: Any, last: Any, totals: Any, reference_bytes: int = 0) -> Any:
         """Return `evaluation` with the simulated time (`seconds`) and energy (`joules`) filled in.
 
         Args:
           evaluation: the evaluation without simulated time and energy.
           last: previous evaluation; `None` in round 0.
           totals: `Totals` of the rounds since the previous evaluation.
+          reference_bytes: what all devices together receive before the first round.
         """
         if last is None:
-            zeros = dict.fromkeys(self.names, 0.0)
-            return evaluation._replace(seconds=zeros, joules=zeros)
+            costs = self.download(reference_bytes)
+            seconds, joules = (dict(zip(self.names, values.tolist(), strict=True)) for values in costs)
+            return evaluation._replace(seconds=seconds, joules=joules)
         host = jax.tree.map(np.asarray, self)
         sent, received = (
             np.subtract(getattr(evaluation.bytes, direction), getattr(last.bytes, direction)).astype(float)[:, None]
@@ -232,7 +242,7 @@ def _count_digests(messages: Traffic, trained: Any, rounds: int) -> tuple[Any, A
     return rounds if any(kind.startswith(RELAYED) for kind in messages.peer) else trained, earlier
 
 
-def add_activity(evaluation: Any, activity: Activity, timing: Timing | None) -> Any:
+def add_activity(evaluation: Any, activity: Activity, timing: Timing | None, reference_bytes: int = 0) -> Any:
     """Return `evaluation` with the staleness, the updates, the time and the energy that `activity` has recorded."""
     record = jax.tree.map(to_host, activity)
     seconds, staleness = record.sums.astype(float).sum(0).tolist()
@@ -249,4 +259,6 @@ def add_activity(evaluation: Any, activity: Activity, timing: Timing | None) -> 
         np.array(evaluation.bytes.sent, float) * host.send + np.array(evaluation.bytes.received, float) * host.receive
     )
     joules = float((host.compute_watts * record.computing + host.radio_watts * radio).mean())
-    return evaluation._replace(activity=figures, seconds={name: seconds}, joules={name: joules})
+    first_seconds, first_joules = (values.item() for values in timing.download(reference_bytes))
+    costs = {"seconds": {name: first_seconds + seconds}, "joules": {name: first_joules + joules}}
+    return evaluation._replace(activity=figures, **costs)

@@ -10,7 +10,6 @@ import numpy as np
 from ddjax.algorithms.methods.algorithm import count_examples
 from ddjax.backend.unstable import list_inner_programs, open_program
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.learning.population import FIRST_GRADIENT, FURTHER_GRADIENT
 from ddjax.simulation import Evaluation, accounting
 from ddjax.simulation.runner import add_simulated_time
@@ -22,7 +21,7 @@ class CostMeter:
 
     def __init__(self, experiment: Experiment):
         self._experiment = experiment
-        self._reference = reference_bytes(experiment)
+        self._reference = experiment.simulation.reference_bytes
         marks = _count_marks(open_program(experiment.simulation.traced))
         self._gradients_per_step = 1 + marks[FURTHER_GRADIENT] / max(marks[FIRST_GRADIENT], 1)
         self._gradients_per_step *= 2 if experiment.resolved.settings.sam_radius else 1

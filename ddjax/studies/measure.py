@@ -278,14 +278,10 @@ def _describe_local_smoothness(cell: SweepRun) -> str:
 
 
 def _describe_inferred_broadcasts(experiment: Experiment) -> str:
-    """Return a note if the costs of a method include broadcasts that it does not call, or may lack some."""
+    """Return a note if the costs of a method include broadcasts that it does not call."""
     outline = find_outline(experiment.simulation.algorithm, experiment.problem)
-    if outline is None:
-        return ""
-    notes = [f"inferred broadcast to all devices: {broadcast.describe()}" for broadcast in outline.inferred]
-    if not outline.is_certain:
-        notes.append("the bytes from the server are uncertain without net.broadcast")
-    return "; ".join(notes)
+    inferred = outline.inferred if outline else []
+    return "; ".join(f"inferred broadcast to all devices: {broadcast.describe()}" for broadcast in inferred)
 
 
 def _describe_miss(trace: _Trace, study: StudySettings) -> str:

@@ -43,8 +43,9 @@ def start_store(net):
 @ddjax.protocol(reference="none", state=start_store, title="FedHe")
 def fedhe(state, net, weight=0.1):
     """FedHe (Chan and Ngai, MSN 2021): the server averages all the mean logits of a class that it has received."""
-    known = (state.count[:, 0] > 0) & net.participants[:, None]
-    means = net.answer((state.total / jnp.maximum(state.count, 1))[None], mask=known)
+    is_stored = state.count[None, :, 0] > 0
+    means = net.answer((state.total / jnp.maximum(state.count, 1))[None], mask=is_stored)
+    known = is_stored & net.participants[:, None]
 
     def pull(seen, arrays):
         means, known = arrays

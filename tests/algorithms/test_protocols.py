@@ -11,7 +11,8 @@ from flax import nnx
 from testlib.small import CLASSES, DEVICES, close, compressor, make_learners, matrix_of, small_problem
 
 import ddjax
-from ddjax.algorithms.protocols.operations import ProtocolOperations, Setup
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.learning import round_keys
 from ddjax.networks import Faulty
 from ddjax.registry import atomic_registration

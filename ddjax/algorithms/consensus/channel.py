@@ -3,6 +3,7 @@
 import dataclasses
 
 import jax
+import jax.numpy as jnp
 
 from ddjax.algorithms.consensus import gathering
 from ddjax.algorithms.consensus.rule import ConsensusRule
@@ -10,7 +11,8 @@ from ddjax.errors import InputError
 from ddjax.mixing.byzantine import Attack, PerReceiverAttack, with_byzantine
 from ddjax.mixing.compression import is_for_classes, restrict_to_classes
 from ddjax.mixing.layers import Layer, find_layer, replace_layer
-from ddjax.types import Mixer, Traffic, working_dtype
+from ddjax.mixing.messages import price_mixing
+from ddjax.types import Mixer, Traffic
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -31,22 +33,17 @@ class Channel:
 
     def choose_mixer(self, array: gathering.SentArray) -> Mixer:
         """Return the mixer for an array of `net.mix`."""
-        return self.for_whole_numbers if array.exact_type else self.for_mixing
+        return self.for_whole_numbers if array.is_exact else self.for_mixing
 
-    def size_messages(self, array: gathering.SentArray, rows: tuple[int, int]) -> Traffic:
-        """Return the bytes of the messages for an array with the leading axes `rows`; refuse what cannot be sent."""
+    def describe_messages(self, array: gathering.SentArray, rows: tuple[int, int], content: str) -> Traffic:
+        """Return the `Message` of each form for an array with the leading axes `rows`; refuse what cannot be sent."""
         if not array.is_gathered:
-            mixer = self.choose_mixer(array)
-            floats = jax.ShapeDtypeStruct((*rows, array.width), working_dtype())
-            sizes = mixer.message_bytes(floats, 2)
-            if not array.exact_type or "relayed" in mixer.traits or "running" in mixer.needs:
-                return sizes
-            exact = mixer.message_bytes(floats.update(dtype=array.exact_type), 2)
-            return exact._replace(down=sizes.down)  # a mean is no whole number
-        gathering.check_gathering(self.for_gathering, array)
+            x = jax.ShapeDtypeStruct((*rows, array.width), jnp.dtype(array.dtype))
+            return price_mixing(self.choose_mixer(array), x, 2, content)
+        gathering.check_gathering(self.for_gathering)
         if self.attack and isinstance(self.attack[0], PerReceiverAttack):
             raise InputError("net.gather does not support an attack that sends each neighbour a different value")
-        return gathering.size_messages(self.for_gathering, array, rows[1])
+        return gathering.describe_messages(self.for_gathering, array, rows[1], content)
 
 
 def make_channel(rule: ConsensusRule, mixer: Mixer, bounds: tuple[float, float], classes: int) -> Channel:

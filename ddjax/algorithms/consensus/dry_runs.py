@@ -15,6 +15,7 @@ import numpy as np
 from ddjax.algorithms.consensus.gathering import SentArray, deliver
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, _Lesson, _make_error, init_tables
 from ddjax.algorithms.consensus.rule import ConsensusRule
+from ddjax.algorithms.messages.dataflow import Dataflow, Role, trace_dry_run
 from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.backend.unstable import open_program
@@ -99,6 +100,45 @@ class _DryRun(ConsensusOperations):
         return product(message) / product(jnp.ones_like(message[:, :1, :1]))  # the rows of push-sum have other sums
 
 
+class _MarkedRun(_DryRun):
+    """Operations that mark the `flow` of their arrays; see `DryRuns.check_dataflow` for the arguments."""
+
+    def __init__(self, plain: _DryRun, flow: Dataflow, is_exact: bool, agrees: bool):
+        outputs = flow.stand_in("local", (plain._decisions, plain._logits))
+        super().__init__(plain._rule, outputs, plain._network, plain._is_central)
+        self._flow = flow
+        self._is_exact = is_exact
+        self._agrees = agrees
+
+    def _train(self, lesson: _Lesson) -> jax.Array:
+        self._distill(lesson)
+        return self._decisions
+
+    def _distill(self, lesson: _Lesson) -> None:
+        self._flow.mark("needed", (lesson.targets, lesson.weights))
+        if lesson.loss:  # which may close over arrays
+            self._flow.mark("consulted", lesson.loss(*2 * [jnp.zeros(self._shape[1:])]))
+
+    def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
+        self._flow.mark("needed", (message, None if when is None else jnp.broadcast_to(when, self._shape[:1])))
+        mixed = self._flow.stand_in(None if self._agrees else "local", message)
+        return mixed if when is None else jnp.where(when, mixed, message)
+
+    def _gather(self, message: jax.Array, send: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+        self._flow.mark("needed", (message, send))
+        if self._is_central:
+            self._flow.mark("known", (message if self._is_exact else None, send))
+        values, weights = super()._gather(message, send)
+        role: Role = "uploaded" if self._is_central else "local"
+        has_own_rows = self._arrays[-1].rows == "own"
+        return self._flow.stand_in(role, values), self._flow.stand_in(role if has_own_rows else None, weights)
+
+    def _answer(self, message: jax.Array, send: jax.Array | None) -> jax.Array:
+        self._flow.mark("served", message)
+        self._flow.mark("sent", (message if self._is_exact else None, send))
+        return self._flow.stand_in(None, super()._answer(message, send))
+
+
 def list_operations(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> list[str] | None:
     """Return what a rule calls on made-up data, before the run's data are known; `None` if it fails on these."""
     calls = []
@@ -159,10 +199,34 @@ class DryRuns:
             predictions=calls.count("predict"),
             mixes_first=not {"mix", "gather"}.isdisjoint(list_before("train", "train_privately")),
             predicts_first="predict" in list_before("train", "distill"),
-            reads_seen="s.seen" in calls,
+            reads_seen=net._reads_seen,
             trains_on_targets="train" in calls,
             epochs=sum(lesson.epochs for lesson in net._lessons),
         )
+
+    def check_dataflow(self, parameters: Mapping[str, Any], problem: Problem, is_exact: bool, agrees: bool) -> None:
+        """Raise `InputError` if the rule lets anything travel without a message.
+
+        `is_exact` says whether messages arrive as they were sent, and `agrees` whether `net.mix` gives all devices the
+        same result.
+        """
+        flow = Dataflow()
+        arrays: list[SentArray] = []
+
+        def run(problem: Problem) -> None:
+            flow.mark_data(problem)
+            net = _MarkedRun(self._make_operations(problem, 0), flow, is_exact, agrees)
+            rows = jax.tree.map(jnp.copy, self._init_rows(parameters, problem))
+            changes = net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((self.count, 1), bool))
+            flow.feed_back(changes, {name: rows[name] for name in changes})
+            arrays.extend(net._arrays)
+
+        program, _ = trace_dry_run(run, problem)
+        if program and self.population.size > 1:
+            graph = flow.read(program)
+            graph.check_private_values("net.mix or net.gather")
+            if any(array.is_answer for array in arrays):  # otherwise, a reply is counted
+                graph.check_server_values("net.answer")
 
     def describe_invalid_targets(self, parameters: Mapping[str, Any], problem: Problem, rounds: int = 0) -> str:
         """Say what is wrong with the targets or the weights that the rule makes of fixed soft decisions, if anything.

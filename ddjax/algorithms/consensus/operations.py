@@ -3,6 +3,7 @@
 import dataclasses
 import numbers
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -11,7 +12,8 @@ import numpy as np
 
 from ddjax.algorithms.consensus.gathering import SentArray
 from ddjax.algorithms.consensus.rule import DATA, ConsensusRule, call_with_parameters
-from ddjax.backend import unstable
+from ddjax.algorithms.messages.ledger import TraceGuard
+from ddjax.algorithms.messages.variables import Variables, check_changes
 from ddjax.backend.mistakes import locate_function
 from ddjax.errors import InputError
 from ddjax.stacked import expand_like
@@ -41,10 +43,11 @@ class ConsensusOperations:
         self._rule = rule
         self._shape = shape
         self._key = key
-        self._trace = _identify_trace()
+        self._guard = TraceGuard("the arguments `when`, `send` and `mask`, or a Python loop")
         self._calls: list[str] = []
         self._arrays: list[SentArray] = []
         self._lessons: list[_Lesson] = []
+        self._reads_seen = False
 
     def predict(self, logits: bool = False) -> jax.Array:
         """Compute the devices' current soft decisions `[N, b, K]` on the round's examples.
@@ -103,7 +106,7 @@ class ConsensusOperations:
 
         Args:
           *arrays: what the devices send. Each array is compressed and aggregated on its own, over the same links.
-            Integers and Booleans are sent exactly, with the size of their type, unless the mixer sends sums of them.
+            Integers and Booleans are sent exactly, with the bits of their type, unless the mixer sends sums of them.
           when: `[]` bool, whether the devices send in this round. If not, the arrays come back unchanged.
 
         Returns:
@@ -115,7 +118,7 @@ class ConsensusOperations:
             raise _make_error(self._rule, f"`when` must be one Boolean for all devices, got {_describe(when)}")
         results = []
         for array, message in zip(arrays, messages, strict=True):
-            self._arrays.append(SentArray(message.shape[-1], exact_type=_find_exact_type(message)))
+            self._arrays.append(SentArray(message.shape[-1], message.dtype.name))
             results.append(self._mix(message.astype(working_dtype()), when).reshape(array.shape))
         return results[0] if len(results) == 1 else tuple(results)
 
@@ -124,7 +127,7 @@ class ConsensusOperations:
 
         Args:
           x: what the devices send. Receivers get what the run's compressor makes of it. Integers and Booleans
-            arrive exactly, and cost the size of their type; integers arrive with at least 32 bits.
+            arrive exactly, and cost the bits of their type; integers arrive with at least 32 bits.
           send: Booleans that mark the rows to send; only these cost bytes. All devices know a mask `[b, 1]`. A mask
             `[N, b, 1]` is each device's own choice, and adds one bit per example to a message.
 
@@ -138,7 +141,7 @@ class ConsensusOperations:
         (message,) = self._flatten_rows("gather", [x])
         is_own = np.ndim(send) == 3 and len(send) > 1
         values, weights = self._gather(*self._note_rows(message, send, is_own))
-        return _widen_integers(values).reshape(*values.shape[:2], *x.shape[1:]), weights
+        return _widen(values).reshape(*values.shape[:2], *x.shape[1:]), weights
 
     def answer(self, x: jax.Array, send: Any = None) -> jax.Array:
         """Send the server's answer to `gather`, count the bytes, and return what the devices receive, `[N, b, …]`.
@@ -157,7 +160,7 @@ class ConsensusOperations:
         x = jnp.broadcast_to(x, (devices, *x.shape[1:]))
         (message,) = self._flatten_rows("answer", [x])
         received = self._answer(*self._note_rows(message, send, np.ndim(send) == 3, is_answer=True))
-        return _widen_integers(received).reshape(x.shape)
+        return _widen(received).reshape(x.shape)
 
     def key(self) -> jax.Array:
         """Return a new random key."""
@@ -165,10 +168,7 @@ class ConsensusOperations:
         return jax.random.fold_in(self._key, self._calls.count("key"))
 
     def _record(self, operation: str) -> None:
-        if _identify_trace() != self._trace:
-            name = operation.partition("_")[0]
-            problem = f"net.{name} does not work within a JAX transformation, such as lax.cond or vmap"
-            raise _make_error(self._rule, f"{problem}; use the arguments `when`, `send` and `mask`, or a Python loop")
+        self._guard.check()
         self._calls.append(operation)
 
     def _make_lesson(self, targets: Any, mask: Any) -> _Lesson:
@@ -182,7 +182,7 @@ class ConsensusOperations:
 
     def _note_rows(self, message: jax.Array, send: Any, is_own: bool, is_answer: bool = False) -> tuple[jax.Array, Any]:
         """Record a message of `gather` or `answer`, and return it with its mask `[N, b, 1]`, if it has one."""
-        array = SentArray(message.shape[-1], True, is_answer=is_answer, exact_type=_find_exact_type(message))
+        array = SentArray(message.shape[-1], message.dtype.name, is_gathered=True, is_answer=is_answer)
         if send is not None:
             array = dataclasses.replace(array, rows="own" if is_own else "shared")
             send = _broadcast(self._rule, "`send`", send, (*self._shape[:2], 1))
@@ -197,8 +197,7 @@ class ConsensusOperations:
         if not arrays or any(getattr(array, "shape", ())[:2] != rows for array in arrays):
             got = ", ".join(map(_describe, arrays)) or "nothing"
             raise _make_error(self._rule, f"net.{operation} takes arrays whose shapes begin with {[*rows]}, got {got}")
-        messages = (jnp.asarray(array).reshape(*rows, -1) for array in arrays)
-        return [message if _find_exact_type(message) else message.astype(working_dtype()) for message in messages]
+        return [jnp.asarray(array).reshape(*rows, -1) for array in arrays]
 
     def _predict(self, logits: bool) -> jax.Array:
         raise NotImplementedError
@@ -224,39 +223,22 @@ class ConsensusOperations:
     def _apply(self, parameters: Mapping[str, Any], rows: Tables, round: jax.Array, seen: Any) -> Tables:
         """Call the rule on the round's `rows` of its tables, and return the rows that it changes."""
         rule = self._rule
-        s = _Variables(rule, rows | {"round": round, "seen": seen}, self._calls)
+        s = Variables(rows | {"round": round, "seen": seen})
         changes = call_with_parameters(rule.function, parameters, s, self)
         if (count := self._calls.count("train") + self._calls.count("train_privately")) != 1:
             raise _make_error(rule, f"a rule must call net.train once, not {count} times")
-        if changes is None and not rows:
-            return {}
-        if not (isinstance(changes, Mapping) and changes.keys() <= rows.keys()):
-            expected = ", ".join(f"{name}=…" for name in rows)
-            got = f"the keys {[*changes]}" if isinstance(changes, Mapping) else _describe(changes)
-            raise _make_error(rule, f"return dict({expected}) for the tables that `state` declares; got {got}")
+        self._reads_seen = "seen" in s._read_names
+        if changes is None and rows:
+            raise _make_error(
+                rule, f"return dict({', '.join(f'{name}=…' for name in rows)}) for the tables that change"
+            )
         new_rows = {}
-        for name, value in changes.items():
+        for name, value in check_changes(changes, s, rows, partial(_make_error, rule)).items():
             array = _broadcast(rule, f"the new {name}", value, rows[name].shape)
             if not np.can_cast(array.dtype, rows[name].dtype, "same_kind"):
                 raise _make_error(rule, f"{name} starts as {rows[name].dtype}, so it cannot hold {array.dtype}")
             new_rows[name] = array.astype(rows[name].dtype)
         return new_rows
-
-
-class _Variables:
-    """The argument `s` of a rule, which appends to `reads` each name that the rule reads."""
-
-    def __init__(self, rule: ConsensusRule, values: Mapping[str, Any], reads: list[str]):
-        vars(self).update(_rule=rule, _values=values, _reads=reads)
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in self._values:
-            raise AttributeError(f"s has only {', '.join(self._values)}; declare a table {name} in `state`")
-        self._reads.append(f"s.{name}")
-        return self._values[name]
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        raise _make_error(self._rule, f"s cannot be changed; return dict({name}=…)")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -304,19 +286,11 @@ def init_tables(rule: ConsensusRule, parameters: Mapping[str, Any], uniform: jax
     return tables
 
 
-def _find_exact_type(x: jax.Array) -> str:
-    return "" if jnp.issubdtype(x.dtype, jnp.inexact) else x.dtype.name
-
-
-def _widen_integers(x: jax.Array) -> jax.Array:
-    """Convert short integers, whose differences and products would overflow silently."""
+def _widen(x: jax.Array) -> jax.Array:
+    """Convert short numbers, whose differences and products would overflow silently."""
+    if jnp.issubdtype(x.dtype, jnp.floating):
+        return x.astype(working_dtype())
     return x.astype(jnp.int32) if jnp.issubdtype(x.dtype, jnp.integer) and x.dtype.itemsize < 4 else x
-
-
-def _identify_trace() -> Any:
-    """Return what tells apart JAX's nested transformations; `None` if this version of JAX does not say."""
-    get_state = unstable.get_opaque_trace_state.find()
-    return get_state() if get_state else None
 
 
 def _broadcast(rule: ConsensusRule, content: str, value: Any, shape: tuple[int, ...]) -> jax.Array:

@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.algorithms.consensus.channel import Channel
-from ddjax.algorithms.consensus.gathering import SentArray, compress_rows, count_messages, deliver
+from ddjax.algorithms.consensus.gathering import SentArray, count_messages, deliver, encode_rows
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, _Lesson
 from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
 from ddjax.algorithms.consensus.state import State
@@ -31,9 +31,8 @@ from ddjax.learning.teaching import (
 from ddjax.mixing.byzantine import apply_attack
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import select_devices
-from ddjax.types import NAN_TARGETS, Info, Problem, Traffic
+from ddjax.types import INVALID_TARGETS, Info, Problem, Traffic
 
-FURTHER_ARRAY = ", array "  # stands between a kind of message and the number of a rule's array
 _CHECKED_DRAWS = 100
 _LEAST_FALSE_PROBABILITY = 1e-6  # which keeps the logits of a forged one-hot vector finite
 # Beyond these sizes, numbers have exploded: the target for a probability, and a table relative to the soft decisions.
@@ -94,7 +93,7 @@ class Round(ConsensusOperations):
         # An infinite loss ends the run as diverged; the clipping of the targets would hide the explosion.
         divergence = jnp.where(self._mark_exploded(changes), jnp.inf, divergence)
         if self._rule.needs_checks:
-            divergence = jnp.where(self._has_nan, NAN_TARGETS, divergence)
+            divergence = jnp.where(self._has_nan, INVALID_TARGETS, divergence)
         return state, Info(self._phase.loss, divergence, self._phase.steps, join_arrays(self._sent, self._arrays))
 
     def _predict(self, logits: bool) -> jax.Array:
@@ -193,7 +192,7 @@ class Round(ConsensusOperations):
         mixer = self._channel.for_gathering
         rows = jnp.ones((*self._shape[:2], 1), bool) if send is None else send
         self._sent.append(count_messages(mixer, self._arrays[-1], self._network, rows))
-        return compress_rows(mixer, self._arrays[-1], key, message, send)
+        return encode_rows(mixer, self._arrays[-1], key, message, send)
 
     def _falsify(self, outputs: jax.Array, logits: bool) -> jax.Array:
         """Let Byzantine devices attack through their predictions, if the rule's messages may be in other units."""
@@ -278,7 +277,7 @@ def join_arrays(parts: list[Traffic], arrays: Sequence[SentArray]) -> Traffic:
         parts = [part._replace(down={}) if drops else part for part, drops in zip(parts, is_upload, strict=True)]
     total = parts[0] if parts else Traffic()
     for number, part in enumerate(parts[1:], 2):
-        renamed = [{f"{kind}{FURTHER_ARRAY}{number}": value for kind, value in kinds.items()} for kinds in part]
+        renamed = [{f"{kind}, array {number}": value for kind, value in kinds.items()} for kinds in part]
         total = merge_traffic(total, Traffic(*renamed))
     return total
 

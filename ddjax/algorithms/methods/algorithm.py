@@ -2,7 +2,6 @@
 
 import functools
 from collections.abc import Callable, Mapping
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import jax
@@ -10,22 +9,24 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.algorithms.fedavg import draw_clients
+from ddjax.algorithms.messages.dataflow import Graph, trace_dry_run
+from ddjax.algorithms.messages.ledger import Kind, Ledger, as_traffic, open_ledger
+from ddjax.algorithms.messages.variables import Variables, check_changes
 from ddjax.algorithms.methods.dry_run import DryRun
-from ddjax.algorithms.methods.implicit import InferredBroadcast
+from ddjax.algorithms.methods.implicit import InferredBroadcast, find_broadcasts
 from ddjax.algorithms.methods.layout import Layout
-from ddjax.algorithms.methods.operations import Kind, Ledger, Operations, Plan, open_ledger, promote_dtypes
+from ddjax.algorithms.methods.operations import Operations, Plan, promote_dtypes
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
-from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, locate_function, restore_rank_promotion
-from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing.compression import Compressor, require_contraction
+from ddjax.mixing.messages import Message, list_sizes
 from ddjax.models import by_name
 from ddjax.networks import Faulty, check_network
 from ddjax.networks.network import NetworkRound
-from ddjax.stacked import flatten_stacked, tree_shapes
+from ddjax.stacked import flatten_stacked
 from ddjax.types import Algorithm, Device, Info, Problem, Traffic, working_dtype
 
 # The operations that have a setting → its name.
@@ -35,7 +36,6 @@ _ADVICE = {
     "TracerBool": "Python cannot branch on an array in compiled code; write net.cond(condition, lambda: a, lambda: b), "
     "which counts the costs of only one branch",
     "TracerInteger": "Python cannot loop over this number in compiled code; write net.repeat(times, function, x)",
-    "SimpleNamespace' object has no": "s has only x, round and the variables in the decorator's argument `state`",
     "DryRun' object has no": f"net has only {', '.join(name for name in vars(Operations) if name[0] != '_')}",
     "Tracer' object is not callable": "an array cannot be called; net.cond takes functions, such as lambda: x",
     "multiply sequence|'str'": "this value is a text or a list; a formula belongs into the call of ddjax.convergence",
@@ -79,24 +79,18 @@ class Method(NamedTuple):
             parameters = parameters | {self.step_size: schedule(round)}
         with net._enter("round"):
             variables = jax.tree.map(jnp.copy, variables)  # so that a dry run sees them as arrays of the round
-            s = SimpleNamespace(**variables, round=round)
+            s = Variables(variables | {"round": round})
             changes = self.function(s, net, **parameters)
-        self._check_changes(changes, variables, s)
+        if changes is None:
+            raise self.blame("a method must return the variables that change, as in dict(x=…)")
+        self._check_shapes(check_changes(changes, s, variables, self.blame), variables)
         results = variables | {name: jnp.asarray(value) for name, value in changes.items()}
         if isinstance(net, DryRun):
             net.flow.feed_back({name: results[name] for name in variables}, variables)
         return results
 
-    def _check_changes(self, changes: Any, variables: dict, s: SimpleNamespace) -> None:
-        """Raise `InputError` unless the function has returned new values for some of its `variables`."""
-        if not isinstance(changes, Mapping):
-            raise self.blame("a method must return the variables that change, as in dict(x=…)")
-        for name in vars(s).keys() - {"round", *changes}:
-            if getattr(s, name) is not variables.get(name):
-                raise self.blame(f"an assignment to s.{name} has no effect; return it, as in dict({name}=…)")
+    def _check_shapes(self, changes: Mapping[str, Any], variables: dict) -> None:
         for name, value in changes.items():
-            if name not in variables:
-                raise self.blame(f"the method returns {name!r}, but its `state` has no such variable")
             shape = variables[name].shape
             is_single_row = jnp.shape(value) == shape[1:]
             is_server_model = name == "x" and is_single_row
@@ -135,18 +129,16 @@ class Outline(NamedTuple):
     Attributes:
       variables: shapes and dtypes of the variables besides `x`.
       used: which of the `OPERATIONS` it calls.
-      sizes: bytes of one message of each kind.
+      messages: the record of each kind of message.
       plan: what its operations must know in advance.
       inferred: the broadcasts that are counted although the method does not call them.
-      is_certain: whether the devices are certain to need these broadcasts, and no others.
     """
 
     variables: dict[str, Any]
     used: frozenset[str]
-    sizes: dict[Kind, int]
+    messages: dict[Kind, Message]
     plan: Plan
     inferred: list[InferredBroadcast]
-    is_certain: bool
 
 
 def find_outline(algorithm: Algorithm, problem: Problem) -> Outline | None:
@@ -168,6 +160,7 @@ def build_method(
     _compressor: Compressor | None = None,
     _l1_penalty: Any = 0.0,
     _participation: float = 1.0,
+    _has_dimension: bool = False,
     **parameters: Any,
 ) -> Algorithm:
     """Make the algorithm of a method; `parameters` are the arguments of its function, with a schedule as step size."""
@@ -206,7 +199,7 @@ def build_method(
             "down": jnp.zeros(size, jnp.int32),
         }
         net = Operations(
-            open_ledger(keys.mix, size, {kind: unsent[kind[0]] for kind in outline.sizes}, devices.params),
+            open_ledger(keys.mix, size, {kind: unsent[kind[0]] for kind in outline.messages}, devices.params),
             x.shape,
             ModelOracle(population, problem, keys.train),
             functools.partial(_select_links, network, method.stochastic == "column"),
@@ -235,7 +228,8 @@ def build_method(
         for operation, value in requested.items():
             if operation not in used and value:
                 message = f"--{OPERATIONS[operation]} has no effect, because {name} does not use net.{operation}"
-                if method.operations == set(OPERATIONS):  # as is assumed if the first trace has failed
+                has_failed_first = method.operations == set(OPERATIONS)  # as is assumed if the first trace has failed
+                if has_failed_first and not _has_dimension:
                     message += f"; if it needs this model's size, give @ddjax.method(dimension={find_layout().size})"
                 raise InputError(message)
         if isinstance(problem.network, Faulty):
@@ -246,10 +240,11 @@ def build_method(
     def predict(state: State, x: jax.Array) -> jax.Array:
         return population.predict(state.devices, x)
 
-    def message_bytes(problem: Problem) -> Traffic:
-        return as_traffic(inspect(problem).sizes)
+    def list_messages(problem: Problem) -> Traffic:
+        return as_traffic(inspect(problem).messages)
 
-    return Algorithm(init, round, predict, message_bytes, check, {"_outline": inspect})
+    extras = {"_outline": inspect, "_messages": list_messages}
+    return Algorithm(init, round, predict, lambda problem: list_sizes(list_messages(problem)), check, extras)
 
 
 def _start_in_first_round(method: Method, state: State, x: jax.Array, net: Operations) -> dict[str, jax.Array]:
@@ -305,14 +300,13 @@ def run_dry(
         first = method.start(x, net)
         first = {name: value.astype(dtypes.get(name, _widen(value, value))) for name, value in first.items()}
         last = method.step(first | {"x": x}, jnp.int32(0), net, parameters)
-        if last["x"].shape == shape:
-            net.flow.mark("returned", last["x"])
+        net.flow.mark("kept" if last["x"].shape == shape else "served", last["x"])
         net.finish()
         return first, last
 
     while True:
         with restore_rank_promotion(method.function):
-            program, (first, last) = _trace(run)
+            program, (first, last) = trace_dry_run(run)
         net = nets[-1]
         dtypes |= {name: _widen(value, last[name]) for name, value in first.items()}
         has_right_dtypes = all(value.dtype == dtypes[name] for name, value in first.items())
@@ -323,27 +317,25 @@ def run_dry(
         if has_right_dtypes and has_right_omega and has_right_senders:
             break
 
-    inferred, is_certain = net.flow.find_broadcasts(open_program(program)) if program else ([], True)
+    inferred = _check_dataflow(method, net.flow.read(program, shape), shape) if program else []
     plan = net._plan._replace(compressors=named_compressors, by_device=by_device)
-    for broadcast in inferred:
-        kind = "down", broadcast.content + _IMPLICIT
-        net.sizes[kind] = broadcast.length
-        plan.implicit.setdefault(broadcast.scope, []).append(kind)
-    return Outline(first, frozenset(net.used), net.sizes, plan, inferred, is_certain)
+    for scope, message in inferred:
+        kind = "down", message.content + _IMPLICIT
+        net.messages[kind] = message._replace(content=kind[1])
+        plan.implicit.setdefault(scope, []).append(kind)
+    return Outline(first, frozenset(net.used), net.messages, plan, inferred)
 
 
-def _trace(function: Callable[[], Any]) -> tuple[Any, Any]:
-    """Return the program and the shapes of a function; in a debugger, a function that needs values has no program."""
-    with mute_debugging():
-        is_debugging = is_eager()
-        try:
-            with jax.disable_jit(False):
-                # The lambda is a new function, for which JAX has no cached trace.
-                return jax.make_jaxpr(lambda: function(), return_shape=True)()
-        except Exception:  # of any type, from the user's code
-            if not is_debugging:
-                raise
-        return None, tree_shapes(function())
+def _check_dataflow(method: Method, graph: Graph, shape: tuple[int, int]) -> list[InferredBroadcast]:
+    """Return the broadcasts that a method lacks; raise `InputError` if anything else travels without a message."""
+    if shape[0] > 1:
+        graph.check_private_values("net.average, net.upload or net.mix")
+    if (inferred := find_broadcasts(graph, shape)) is None:
+        raise method.blame(
+            "masks or branches decide which arrays of the server the devices use, so their bytes cannot be counted; "
+            "let the devices compute only with results of net.broadcast, and return the server's model as [P]"
+        )
+    return inferred
 
 
 def _widen(first: Any, last: Any) -> Any:
@@ -362,8 +354,3 @@ def _select_links(network: NetworkRound, by_sender: bool, mask: Any, senders: An
     (receiving, sending) = network.sent.pairs()
     matrix = matrix if mask is None else matrix.thinned(mask[receiving] & mask[sending], by_sender)
     return matrix.product, matrix.links() * (1 if senders is None else senders[sending])
-
-
-def as_traffic(values: Mapping[tuple[str, str], Any]) -> Traffic:
-    """Sort the counts or the sizes of messages by their direction."""
-    return Traffic(*({kind: x for (way, kind), x in values.items() if way == name} for name in Traffic._fields))

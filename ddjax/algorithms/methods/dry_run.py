@@ -2,18 +2,20 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.methods.implicit import Dataflow
+from ddjax.algorithms.messages.dataflow import Dataflow, Scope
+from ddjax.algorithms.messages.ledger import Kind, TraceGuard, open_ledger
 from ddjax.algorithms.methods.layout import Layout
-from ddjax.algorithms.methods.operations import Kind, Operations, Plan, Scope, map_arrays, open_ledger
+from ddjax.algorithms.methods.operations import Operations, Plan, map_arrays
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query, Sampling
-from ddjax.backend import unstable
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
+from ddjax.mixing.messages import Message
 from ddjax.stacked import tree_shapes
 
 
@@ -21,7 +23,7 @@ class DryRun(Operations):
     """Operations that visit every branch and every loop of a method once.
 
     Attributes:
-      sizes: bytes of one message of each kind.
+      messages: the record of each kind of message.
       used: which of the operations that have settings were called.
       flow: marks of what the server receives, and of what the devices need.
       has_read_omega: whether the method has read `omega`.
@@ -51,14 +53,14 @@ class DryRun(Operations):
             plan=Plan({}, {}, named_compressors, by_device or {}),
             layout=layout,
         )
-        self.sizes: dict[Kind, int] = {}
+        self.messages: dict[Kind, Message] = {}
         self.used: set[str] = set()
-        self.flow = Dataflow(shape)
+        self.flow = Dataflow()
         self.has_read_omega = False
         self.by_device: dict[tuple[Scope, int], bool] = {}
         self._sent: list[jax.Array] = []
         self._masks: dict[int, tuple[Any, Any]] = {}  # id of an argument → that argument, and its checked mask
-        self._trace = unstable.get_opaque_trace_state()
+        self._guard = TraceGuard("net.cond or net.repeat")
 
     @property
     def omega(self) -> float:
@@ -133,10 +135,7 @@ class DryRun(Operations):
         self.flow.mark_scope(self._scope)
 
     def _update(self, **changes: Any) -> None:
-        if unstable.get_opaque_trace_state() != self._trace:
-            raise InputError(
-                "an operation of net cannot be counted inside jax.lax or jax.vmap; use net.cond or net.repeat"
-            )
+        self._guard.check()
         super()._update(**changes)
 
     def _read_mask(self, mask: Any) -> Any:
@@ -149,27 +148,25 @@ class DryRun(Operations):
 
     def _answer(self, x: jax.Array, query: Query, mask: Any) -> Answer:
         self.flow.mark("needed", (x, query.positions), mask)
-        answer = jax.tree.map(lambda zeros: zeros + 1, self._oracle(x, (), query))
-        self.flow.mark("local", answer)
-        return answer
+        return self.flow.stand_in("local", self._oracle(x, (), query))
 
-    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> Any:
-        self._update()  # which refuses a message inside `jax.lax` or `jax.vmap`
+    def _deliver(self, x: Any, kind: Kind, message: Message, links: Any, deliver: Callable) -> Any:
+        self._guard.check()
         self._sent += jax.tree.leaves(x)
-        self.sizes[kind] = length
+        self.messages[kind] = message
         direction, _ = kind
         sites = (item.site for item in self._compressed if any(item.array is leaf for leaf in jax.tree.leaves(x)))
         self.by_device |= dict.fromkeys(sites, direction != "down")
         x = map_arrays(jnp.asarray, x)
-        result = map_arrays(lambda array: jnp.copy(deliver(array)), x)
+        result = map_arrays(deliver, x)
         if direction == "peer":
             self.used.add("mix")
             self.flow.mark("needed", x)
-            self.flow.mark("local", result)
-        elif direction == "up":
+            return map_arrays(partial(self.flow.stand_in, "local"), result)
+        if direction == "up":
             self.flow.mark("needed", x, mask=links)
-            self.flow.mark("uploaded", result)
-        else:
-            self.flow.mark("sent", x, mask=links)
-            self.flow.mark("delivered", result)
-        return result
+            self.flow.mark("known", (x, links))
+            return map_arrays(partial(self.flow.stand_in, "uploaded"), result)
+        self.flow.mark("served", x)
+        self.flow.mark("sent", x, mask=links)
+        return map_arrays(partial(self.flow.stand_in, None), result)

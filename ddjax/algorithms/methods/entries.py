@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 
-from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, find_outline, run_dry
+from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.algorithms.registry import AVERAGING, TRAINING, AlgorithmEntry
 from ddjax.errors import InputError, unknown_name_error
@@ -71,7 +71,7 @@ def make_method_entry(
         weights=lambda mixer, settings: stochastic,
         traits={"method", "penalizes"},
         refuses=_REFUSED,
-        warnings=(_warn_of_silence, _warn_of_uncertain_downlink, *warnings),
+        warnings=(_warn_of_idle_graph, *warnings),
         family="optimization methods",
         specialize=functools.partial(_trace_entry, method, dimension) if operations is None else None,
         **attributes,
@@ -124,9 +124,11 @@ def _trace_entry(method: Method, dimension: int | None, entry: AlgorithmEntry, s
     operations = trace(static, floats)
     if operations is None:  # the method may branch on a float
         operations = trace(tuple(values.items()), ())
-    if operations is None:  # the run accepts all settings, so that it reports the method's own error when it is built
-        operations = frozenset(OPERATIONS)
-    return _add_operations(entry, method, operations)
+    if operations is not None:
+        return _add_operations(entry, method, operations)
+    # The run accepts all settings, so that it reports the method's own error when it is built.
+    entry = _add_operations(entry, method, frozenset(OPERATIONS))
+    return dataclasses.replace(entry, build=functools.partial(entry.build, _has_dimension=True)) if dimension else entry
 
 
 @functools.lru_cache(maxsize=256)
@@ -156,23 +158,8 @@ def _trace_operations(
     return outlines[-1].used
 
 
-def _warn_of_silence(run: Any) -> str:
-    name = run.settings.algorithm
-    messages = run.simulation.message_bytes
-    if not any(messages) and run.settings.devices > 1:
-        return f"{name} sends no message; an exchange such as x.mean(0) counts only as net.average(x)"
+def _warn_of_idle_graph(run: Any) -> str:
     has_given_graph = any(getattr(run.settings, key) != getattr(type(run.settings), key) for key in ON_GRAPH)
-    if "topology" in run.resolved.used and has_given_graph and not messages.peer:
-        return f"{name} does not call net.mix, so the graph has no effect"
+    if "topology" in run.resolved.used and has_given_graph and not run.simulation.message_bytes.peer:
+        return f"{run.settings.algorithm} does not call net.mix, so the graph has no effect"
     return ""
-
-
-def _warn_of_uncertain_downlink(run: Any) -> str:
-    outline = find_outline(run.simulation.algorithm, run.problem)
-    if outline is None or outline.is_certain:
-        return ""
-    return (
-        f"the bytes from the server may be wrong, because {run.settings.algorithm} uses the server's arrays in a way "
-        "that depends on masks or branches; let the devices compute only with results of net.broadcast, and return "
-        "the server's model as [P]"
-    )

@@ -9,49 +9,26 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.messages.dataflow import Scope
+from ddjax.algorithms.messages.ledger import Kind, Ledger
 from ddjax.algorithms.methods.layout import Layout
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query
 from ddjax.backend.eager import is_eager
 from ddjax.errors import InputError, check_number
 from ddjax.learning.gradients import is_example
 from ddjax.learning.penalties import soft_threshold
-from ddjax.mixing.base import compress_messages, compressed_bytes, compute_variance
+from ddjax.mixing.base import compute_variance
 from ddjax.mixing.compression import COMPRESSORS, Compressor
+from ddjax.mixing.messages import WHOLE, Message, encode_message
 from ddjax.mixing.per_layer import get_view
-from ddjax.stacked import expand_like, replicate_tree
+from ddjax.stacked import fill_outside, replicate_tree, stacked_bytes
 from ddjax.types import PyTree, working_dtype
 
-COMPRESSED = "compressed "  # prefix of the kind of a message that the run's compressor has compressed
-Kind = tuple[str, str]  # the direction of a message, which is a field of `Traffic`, and its description
-Message = jax.Array | Mapping[str, jax.Array]
-Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation stands
+Arrays = jax.Array | Mapping[str, jax.Array]
 # Relative error up to which a number of steps counts as an integer. Constants such as L and μ are computed numerically,
 # possibly from data in float32.
 _ROUNDING_ERROR = 1e-5
-
-
-class Ledger(NamedTuple):
-    """Everything that the operations change during a round, so that branches and loops can carry it.
-
-    Attributes:
-      key: the key for the next random draw.
-      draws: number of minibatches drawn.
-      gradients: `[N]` number of gradients.
-      examples: `[N]` number of examples in these gradients.
-      communications: number of communications.
-      messages: for each `Kind`, the number of messages on each link.
-      loss: `[N]` private losses, summed over the gradients.
-      params: stacked parameters, of which a method uses only the running statistics; a protocol's server model.
-    """
-
-    key: jax.Array
-    draws: jax.Array
-    gradients: jax.Array
-    examples: jax.Array
-    communications: jax.Array
-    messages: dict[Kind, jax.Array]
-    loss: jax.Array
-    params: PyTree
+_OF_SHAPE = ", of the shape "
 
 
 class Plan(NamedTuple):
@@ -81,21 +58,14 @@ class _Compressed(NamedTuple):
     is_by_device: bool
 
 
-def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], params: PyTree) -> Ledger:
-    """Return the ledger at the beginning of a round."""
-    zero = jnp.int32(0)
-    zeros = jnp.zeros(devices, jnp.int32)
-    return Ledger(key, zero, zeros, zeros, zero, messages, jnp.zeros(devices), params)
-
-
 class Operations:
     """What the `N` devices of a `ddjax.method` can do; this is the method's argument `net`.
 
     Row `n` of an array `[N, P]` belongs to device `n`, and an array `[P]` belongs to the server. The operations count
     gradients, examples, communications and bytes. A message takes the bits of its dtype, rounded up to whole bytes; a
     Boolean takes one bit. If the devices use a result of `upload` without `broadcast`, the smallest array that tells it
-    to them counts as a broadcast to all, and a run warns if masks or branches make this count uncertain. Anything else
-    that you compute across rows yourself, such as `x.mean(0)`, is not counted.
+    to them counts as a broadcast to all. A method is refused if masks or branches make this count uncertain, or if it
+    combines rows that were not sent, as `x.mean(0)` does.
 
     The operations that send also take a dictionary of arrays, such as a result of `to_layers`, in place of an array.
 
@@ -209,7 +179,7 @@ class Operations:
         """Apply the proximal operator of `step_size · l1_penalty · ‖x‖₁`; without that penalty, return `x`."""
         return soft_threshold(x, step_size * self._l1_penalty)
 
-    def mix(self, x: Message, *arrays: Message, mask: Any = None, senders: Any = None) -> Any:
+    def mix(self, x: Arrays, *arrays: Arrays, mask: Any = None, senders: Any = None) -> Any:
         """Send `x` `[N, …]` to the neighbours, and return `W x` for the mixing matrix `W` of this round.
 
         Further `arrays` travel in the same communication, and the result is then a tuple.
@@ -224,7 +194,7 @@ class Operations:
         self._count_communication(True if mask is None and senders is None else links.any())
         return self._send("peer", (x, *arrays), links, lambda x: multiply(fill_outside(senders, _to_float(x), 0)))
 
-    def upload(self, x: Message, *arrays: Message, mask: Any = None, fill: float | None = None) -> Any:
+    def upload(self, x: Arrays, *arrays: Arrays, mask: Any = None, fill: float | None = None) -> Any:
         """Send `x` `[N, …]` to the server, and return its mean over the senders; `arrays` are as in `mix`.
 
         The mean is zero if the `mask` is empty. With `fill`, the mean is over all `N` devices, and those outside the
@@ -239,7 +209,7 @@ class Operations:
         self._count_communication(True if mask is None else mask.any())
         return self._send("up", (x, *arrays), mask, receive)
 
-    def broadcast(self, x: Message, *arrays: Message, mask: Any = None) -> Any:
+    def broadcast(self, x: Arrays, *arrays: Arrays, mask: Any = None) -> Any:
         """Send the server's `x` `[…]` to the devices, and return `[N, …]`; this adds bytes, but no communication.
 
         The rows outside the `mask` are zero, and `arrays` are as in `mix`.
@@ -248,7 +218,7 @@ class Operations:
         size = self._shape[0]
         return self._send("down", (x, *arrays), mask, lambda x: fill_outside(mask, replicate_tree(x, size), 0))
 
-    def average(self, x: Message, *arrays: Message, mask: Any = None) -> Any:
+    def average(self, x: Arrays, *arrays: Arrays, mask: Any = None) -> Any:
         """Upload `x` `[N, …]`, and broadcast its mean; devices outside the `mask` keep their rows.
 
         `arrays` are as in `mix`.
@@ -363,9 +333,8 @@ class Operations:
         """Return the decoded messages `rows`, and the bytes of each."""
         has_layers = get_view(compressor) and rows.shape[1:] == self._shape[1:]
         layers = self.to_layers(rows) if has_layers else rows.reshape(len(rows), *rows.shape[1:] or (1,))
-        length = compressed_bytes(compressor, layers)
-        decoded = compress_messages(compressor, key, layers)
-        return self.from_layers(decoded) if has_layers else decoded, length
+        decoded, price = encode_message(compressor, key, layers)
+        return self.from_layers(decoded) if has_layers else decoded, price.sizes[WHOLE]
 
     def _loop(self, times: Any, function: Callable[[Any, Any], Any], x: Any) -> Any:
         site = self._add_site()
@@ -487,11 +456,11 @@ class Operations:
         results = []
         for x in arrays:
             if isinstance(x, Mapping):
-                length = sum(self._describe(part, self._count_entries(part, direction))[1] for part in x.values())
-                text = f"dictionary of {length:,} bytes"
+                size = sum(self._describe(part, self._count_entries(part, direction)).size for part in x.values())
+                message = Message(size, f"dictionary of {size:,} bytes")
             else:
-                text, length = self._describe(x, self._count_entries(x, direction))
-            results.append(self._deliver(x, (direction, text), length, links, deliver))
+                message = self._describe(x, self._count_entries(x, direction))
+            results.append(self._deliver(x, (direction, _name_kind(message)), message, links, deliver))
         return tuple(results) if len(arrays) > 1 else results[0]
 
     def _count_entries(self, x: Any, direction: str) -> int:
@@ -505,38 +474,37 @@ class Operations:
             raise InputError(f"a message needs a row for each of the {self._shape[0]} devices, but got {[*shape]}")
         return math.prod(shape[1:])
 
-    def _describe(self, x: Any, size: int) -> tuple[str, int]:
-        """Return the description and the bytes of one message of `x`, which has `size` entries."""
-        text, length = describe_message(size, jnp.asarray(x).dtype, self._shape[1])
-        for array, compressor, name, compressed_length, _, is_by_device in self._compressed:
+    def _describe(self, x: Any, size: int) -> Message:
+        """Return the record of one message of `x`, which has `size` entries."""
+        message = describe_array(size, jnp.asarray(x).dtype, self._shape[1])
+        for array, compressor, name, length, _, is_by_device in self._compressed:
             if array is x and compressor:
-                text = f"{text}, compressed by {name}" if name else COMPRESSED + text
+                content = message.content
                 shape = array.shape[1:] if is_by_device else array.shape
                 if get_view(compressor) and len(shape) > 1:  # layers of the same size may differ in their bytes
-                    text += f", of the shape {[*shape]}"
-                return text, compressed_length
-        return text, length
+                    content += f"{_OF_SHAPE}{[*shape]}"
+                return Message(length, content, compressor=name)
+        return message
 
-    def _deliver(self, x: Any, kind: Kind, length: int, links: Any, deliver: Callable) -> Any:
+    def _deliver(self, x: Any, kind: Kind, message: Message, links: Any, deliver: Callable) -> Any:
         self._count_messages(kind, links)
         return map_arrays(lambda array: deliver(jnp.asarray(array)), x)
 
 
-def describe_message(size: int, dtype: Any, parameters: int) -> tuple[str, int]:
-    """Return the description and the bytes of an uncompressed array, in a run whose model has `parameters` numbers."""
+def describe_array(size: int, dtype: Any, parameters: int) -> Message:
+    """Return the record of an uncompressed array, in a run whose model has `parameters` numbers."""
     text = "vector" if size == parameters else f"array of size {size}"
     if dtype != working_dtype():
         text += f" as {dtype}"
-    return text, math.ceil(size * count_bits(dtype) / 8)
+    return Message(stacked_bytes(jax.ShapeDtypeStruct((1, size), dtype)), text)
 
 
-def count_bits(dtype: Any) -> int:
-    """Return the bits of an entry of a message; types such as int4 take fewer there than in memory."""
-    if jnp.issubdtype(dtype, jnp.floating):
-        return jnp.finfo(dtype).bits
-    if jnp.issubdtype(dtype, jnp.integer):
-        return jnp.iinfo(dtype).bits
-    return 1 if jnp.issubdtype(dtype, bool) else 8 * dtype.itemsize
+def _name_kind(message: Message) -> str:
+    """Return the name under which checkpoints and `links.csv` count a message."""
+    if message.compressor is None:
+        return f"compressed {message.content}"
+    array, separator, shape = message.content.partition(_OF_SHAPE)
+    return f"{array}, compressed by {message.compressor}{separator}{shape}" if message.compressor else array
 
 
 def _round_up(number: Any) -> jax.Array:
@@ -559,11 +527,6 @@ def map_arrays(function: Callable, x: Any, *rest: Any) -> Any:
 
 def _to_float(x: jax.Array) -> jax.Array:
     return x if jnp.iscomplexobj(x) else x.astype(working_dtype())
-
-
-def fill_outside(mask: Any, x: jax.Array, value: Any) -> jax.Array:
-    """Replace the rows outside a mask, which may be `None`."""
-    return x if mask is None else jnp.where(expand_like(mask, x), x, jnp.asarray(value, x.dtype))
 
 
 @jax.custom_batching.custom_vmap

@@ -2,18 +2,24 @@
 
 import functools
 from collections.abc import Callable, Collection, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.methods.algorithm import as_traffic
-from ddjax.algorithms.protocols.operations import EXACT, ProtocolOperations, Setup
-from ddjax.backend.eager import abstract_key, mute_debugging
+from ddjax.algorithms.messages.dataflow import Dataflow, trace_dry_run
+from ddjax.algorithms.messages.ledger import Kind, as_traffic
+from ddjax.algorithms.protocols.dry_run import DryRun
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.protocols.sending import EARLY_MESSAGES, Initializer
+from ddjax.algorithms.protocols.setup import Setup
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys, round_keys
+from ddjax.mixing.compression import Compressor, get_variance
+from ddjax.mixing.messages import Message, list_sizes
 from ddjax.stacked import tree_shapes
-from ddjax.types import Algorithm, DevicesState, Info, Problem, Traffic
+from ddjax.types import INVALID_TARGETS, Algorithm, DevicesState, Info, Problem, Traffic
 
 Step = Callable[[Any, ProtocolOperations], Mapping[str, Any] | None]
 
@@ -31,63 +37,99 @@ def build_protocol(
       setup: the devices, and the settings of the operations.
       step: `(state, net) → dict`, which runs a round, and returns the further fields of the state that change.
       start: `(net) → state`, a named tuple that begins with `round` and `devices`; by default, a `DevicesState`.
+        A user's state also has the fields `server_model`, `variables` and `memory`.
       shared: the fields of the state that change even if a device misses a round.
       check: `(problem)`, which raises `InputError` if the problem does not suit the protocol.
     """
     population = setup.population
 
-    def open_state(key: jax.Array, devices: tuple, problem: Problem) -> Any:
+    def open_state(key: jax.Array, devices: tuple, server_model: tuple, problem: Problem) -> Any:
         state = DevicesState(jnp.zeros((), jnp.int32), devices)
         if not start:
             return state
-        server_key = jax.random.fold_in(key, population.size)
-        net = ProtocolOperations(setup, RoundKeys(*[server_key] * 4), state, problem)
+        keys = RoundKeys(*[jax.random.fold_in(key, population.size)] * 4)
+        net = ProtocolOperations(setup, keys, SimpleNamespace(**state._asdict(), server_model=server_model), problem)
         state = start(net)
-        if net._sizes:
-            raise InputError("messages before the first round would not be counted; send them in round 0, with a mask")
+        if net._messages:
+            raise InputError(EARLY_MESSAGES)
         return state
 
-    def run(key: jax.Array, state: Any, problem: Problem, is_dry_run: bool = False) -> tuple[Any, ProtocolOperations]:
-        net = ProtocolOperations(setup, round_keys(key), state, problem, is_dry_run)
+    def init(key: jax.Array, problem: Problem) -> Any:
+        devices = population.init(key, setup.common_start)
+        server_key = key if setup.common_start else jax.random.fold_in(key, population.size + 1)
+        server_model = setup.server.init(server_key, setup.common_start) if setup.server else ()
+        state = open_state(key, devices, server_model, problem)
+        if not (setup.needs_checks and (setup.mixer or setup.compressor)):
+            return state
+        _, initializers = inspect(problem, checks=False)
+        # Each array needs a buffer of its own, because all are donated.
+        return state._replace(memory=jax.tree.map(jnp.copy, tuple(initialize(devices) for initialize in initializers)))
+
+    def run(state: Any, net: ProtocolOperations) -> Any:
         changes = {**(step(state, net) or {}), "round": state.round + 1, "devices": net.devices}
-        if setup.server:
-            changes["server_model"] = net._ledger.params
-        return state._replace(**changes), net
+        if setup.needs_checks:
+            changes |= {"server_model": net._ledger.params, "memory": tuple(net._memory)}
+        return state._replace(**changes)
 
     def round(key: jax.Array, state: Any, problem: Problem) -> tuple[Any, Info]:
-        state, net = run(key, state, problem)
+        net = ProtocolOperations(setup, round_keys(key), state, problem)
+        state = run(state, net)
         ledger = net._ledger
         divergence = net._term_loss + net._distillation_loss * ledger.gradients  # `Info` has sums over the local steps
-        return state, Info(ledger.loss, divergence, ledger.gradients, as_traffic(ledger.messages))
+        losses = ledger.loss, divergence
+        if net._has_negative_targets is not False:
+            losses = jax.tree.map(lambda loss: jnp.where(net._has_negative_targets, INVALID_TARGETS, loss), losses)
+        return state, Info(*losses, ledger.gradients, as_traffic(ledger.messages))
 
     @functools.cache
-    def find_sizes(structure: Any, *leaves: Any) -> Traffic:
-        sizes = {}
+    def run_dry(checks: bool, structure: Any, *leaves: Any) -> tuple[dict[Kind, Message], list[Initializer]]:
+        flow = Dataflow()
+        nets: list[DryRun] = []
 
-        def trace(key: jax.Array, devices: tuple, problem: Problem) -> None:
-            sizes.update(run(key, open_state(key, devices, problem), problem, is_dry_run=True)[1]._sizes)
+        def trace(devices: tuple, server_model: tuple, problem: Problem) -> None:
+            key = jax.random.key(0)
+            flow.mark_data(problem)
+            if setup.is_reference_at_server:
+                flow.mark("reference", (problem.reference, problem.reference_labels))
+            before = jax.tree.map(jnp.copy, open_state(key, devices, server_model, problem))
+            net = DryRun(setup, round_keys(key), before, problem, flow)
+            nets.append(net)
+            after = run(before, net)
+            if checks:
+                net.mark_devices("kept", after.devices)
+                flow.mark("served", after.server_model)
+                flow.feed_back(after._replace(memory=()), before)
 
-        with mute_debugging(), jax.disable_jit(False):
-            jax.eval_shape(trace, abstract_key(), population.shapes, jax.tree.unflatten(structure, leaves))
-        if setup.compressor and all(kind.startswith(EXACT) for _, kind in sizes):
+        server_model = setup.server.shapes if setup.server else ()
+        program, _ = trace_dry_run(trace, population.shapes, server_model, jax.tree.unflatten(structure, leaves))
+        net = nets[-1]
+        if checks and program:
+            net.check(flow.read(program))
+        if _is_lossy(setup.compressor) and all(message.compressor == "" for message in net._messages.values()):
             raise InputError("this compressor suits none of the algorithm's messages; use another, such as uint8")
-        return as_traffic(sizes)
+        return net._messages, net.initializers
 
-    def message_bytes(problem: Problem) -> Traffic:
+    def inspect(problem: Problem, checks: bool) -> tuple[dict[Kind, Message], list[Initializer]]:
         leaves, structure = jax.tree.flatten(tree_shapes(problem))
-        # A problem that is still on the host may have arrays of float64.
-        leaves = [leaf.update(dtype=jax.dtypes.canonicalize_dtype(leaf.dtype)) for leaf in leaves]
-        return find_sizes(structure, *leaves)
+        return run_dry(checks, structure, *leaves)
+
+    def list_messages(problem: Problem, checks: bool = False) -> Traffic:
+        return as_traffic(inspect(problem, checks)[0])
 
     def check_all(problem: Problem) -> None:
         population.check(problem)
         check(problem)
 
     return Algorithm(
-        lambda key, problem: open_state(key, population.init(key), problem),
+        init,
         round,
         lambda state, x: population.predict(state.devices, x),
-        message_bytes,
+        lambda problem: list_sizes(list_messages(problem, setup.needs_checks)),
         check_all,
-        {"shared": tuple(shared)},
+        {"shared": tuple(shared), "_messages": list_messages},
     )
+
+
+def _is_lossy(compressor: Compressor | None) -> bool:
+    variance = compressor and get_variance(compressor)
+    return bool(variance(2) if variance else compressor)

@@ -416,6 +416,8 @@ class _Assembler(NamedTuple):
             problem = problem._replace(timing=speeds)
             speeds = None
         make, simulation = self._find_simulation(resolved, problem, placed, speeds)
+        is_sent = "reference_at_server" not in resolved.entry.traits and simulation.reads_reference()
+        simulation.reference_bytes = self.facts["reference"]["bytes_to_distribute"] if is_sent else 0
         outputs = self.facts["outputs"]
         sizes = list_batch_sizes(resolved, problem)
         round_tracer = RoundTracer(resolved, tree_shapes(problem), outputs, self.groups, self.hyperparameters, make)

@@ -386,7 +386,7 @@ def _build_server_receiver(resolved: ResolvedSettings, senders: ThreatModel) -> 
     rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in used else None
     num_clients = count_from_fraction(min(settings.sampled_fraction, settings.participation), settings.devices)
     fewest = mixing.entry.fewest(*mixing.arguments)
-    if rule and entry.sends and num_clients < fewest:
+    if rule and entry.sends and not entry.mixes and num_clients < fewest:
         raise InputError(f"--mixing={spec} needs at least {fewest} devices in a round, but got {num_clients}")
     return senders.heard(entry.sends == "soft_decisions", rule)
 

@@ -1,4 +1,4 @@
-"""Descriptions of a run's communication: its messages, its faults, and the cost of distributing the reference set."""
+"""Descriptions of a run's communication: its messages and its faults."""
 
 import math
 from collections.abc import Iterator
@@ -7,32 +7,25 @@ from typing import Any
 import jax
 import numpy as np
 
-from ddjax.algorithms import CONSENSUS
-from ddjax.algorithms.consensus.gathering import ANSWER, EXTRA, MASK, ROW, SentArray
-from ddjax.algorithms.consensus.round import FURTHER_ARRAY
-from ddjax.algorithms.methods.operations import COMPRESSED
-from ddjax.algorithms.protocols.operations import EXACT
+from ddjax.algorithms.consensus.gathering import ANSWER
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
-from ddjax.backend.unstable import open_program
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import for_parameters
 from ddjax.experiments.formatting.units import format_bytes
 from ddjax.experiments.options.parameters import setting_fields
+from ddjax.experiments.options.settings import Settings
 from ddjax.learning.draws import count_from_fraction
-from ddjax.mixing import COMPRESSORS, MIXERS
-from ddjax.mixing.compression import get_variance, is_for_classes
-from ddjax.mixing.predictions import ANSWER_BITS
+from ddjax.mixing import MIXERS
+from ddjax.mixing.messages import EXTRA, MASK, ROW, Message
 from ddjax.mixing.registry import FAULTS
 from ddjax.phrases import format_count
-from ddjax.simulation import Simulation
 from ddjax.simulation.accounting import LOST
 from ddjax.types import MISSED, Traffic, working_dtype
 
-_GATHERED = {
-    ROW: "per sent row of {array}, {compression}",
-    MASK: "a bit per example, which says whether its row of {array} is sent",
-    EXTRA: "counted once for each byte that the compressor adds to the whole bytes of the rows of {array}",
-    ANSWER: "uncompressed answer to {array}",
+_PARTS = {
+    ROW: "per sent row of {value}",
+    MASK: "a bit per row, which says whether that row of {value} is sent",
+    EXTRA: "counted once for each byte beyond the whole bytes of the rows of {value}",
 }
 _DIRECTIONS = {"peer": "to a neighbour", "up": "to the server", "down": "from the server"}
 
@@ -71,20 +64,20 @@ def message_lines(experiment: Experiment, batch: int) -> Iterator[str]:
     """
     messages: Traffic = experiment.simulation.message_bytes
     model = working_dtype().itemsize * max(experiment.population.parameter_counts())
+    list_records = experiment.algorithm.extras.get("_messages")
+    records = list_records(experiment.problem) if list_records else Traffic()
     for direction, text in _DIRECTIONS.items():
-        for kind, count in getattr(messages, direction).items():
+        for kind, size in getattr(messages, direction).items():
             if kind.startswith(LOST):
                 continue
-            # The server sends the uncompressed value if some devices missed its last reply.
-            uncompressed = direction == "down" and count > messages.up.get(kind, count)
-            content = _describe_content(experiment, kind.removeprefix(MISSED), batch, not uncompressed)
-            if uncompressed and experiment.resolved.entry.mixes == "soft_decisions" and kind == "mean":
-                content += f", with at least {ANSWER_BITS} bits per number"
-            if kind.startswith(MISSED):
-                content += ", for each round that a returning device has missed"
-            if kind.partition(FURTHER_ARRAY)[0] not in (ROW, MASK, EXTRA):  # which are only parts of a message
-                content += f"; {compare_with_model_size(count, model)}"
-            yield f"message    {_format_message_size(count)} {text}: {content}"
+            record = getattr(records, direction).get(kind)
+            if record:
+                content = _describe_record(experiment, record, batch)
+            else:
+                content = _describe_kind(experiment, direction, kind, batch)
+            if not (record and record.form in _PARTS):
+                content += f"; {compare_with_model_size(size, model)}"
+            yield f"message    {_format_message_size(size)} {text}: {content}"
 
 
 def _format_message_size(count: int) -> str:
@@ -97,72 +90,67 @@ def count_decisions(experiment: Experiment) -> int:
     return experiment.facts["outputs"] if shape is None else math.prod(shape)
 
 
-def _describe_content(experiment: Experiment, kind: str, batch: int, compressed: bool) -> str:
-    """Describe what a message of type `kind` contains, using the descriptions that the algorithm or mixer provides."""
-    entry, settings, _ = experiment.resolved
-    kind, _, number = kind.partition(FURTHER_ARRAY)
-    mixing = MIXERS.parse(settings.mixing).entry
-    mixed = bool(entry.mixes) and kind in mixing.contents and (kind == "value" or kind not in entry.contents)
+def _list_contents(experiment: Experiment, batch: int) -> dict[str, str]:
+    """Return kind of message → the algorithm's phrase for what it holds."""
+    entry = experiment.resolved.entry
     task = experiment.population.groups[0].learner.task
     outputs = task.width or experiment.facts["outputs"]
-    classes = task.has_logits
     positions = count_decisions(experiment) // outputs if task.width else 1
     places = f" at {positions:,} positions" if positions > 1 else ""
     words = {
         "batch": f"{batch:,}",
         "reference": f"{len(experiment.problem.reference):,}",
         "outputs": f"{outputs:,}",
-        "decisions": f"soft decisions of {outputs:,} classes{places}" if classes else "predictions",
-        "logits": f"logits of {outputs:,} classes{places}" if classes else "predictions",
+        "decisions": f"soft decisions of {outputs:,} classes{places}" if task.has_logits else "predictions",
+        "logits": f"logits of {outputs:,} classes{places}" if task.has_logits else "predictions",
     }
     quantity = "{batch} {decisions}" if entry.mixes == "soft_decisions" else entry.mixes
-    if not CONSENSUS.is_builtin(settings.consensus):
-        quantity = f"array {number or 1} of {settings.consensus}, on {{batch}} reference examples"
-        if array := _find_sent_array(experiment, number):
-            compressed &= array.width == count_decisions(experiment) or not _compresses_classes(settings.compressor)
-            compressed &= not array.exact_type
-            if array.is_answer:
-                quantity = f"the answer of {settings.consensus}, on {{batch}} reference examples"
-                if compressed and settings.compressor and get_variance(COMPRESSORS.parse(settings.compressor).build()):
-                    quantity += f", with at least {ANSWER_BITS} bits per number"
-                    compressed = False
-            if array.is_gathered and kind in _GATHERED:
-                compression = (
-                    f"compressed by {settings.compressor}" if compressed and settings.compressor else "uncompressed"
-                )
-                return _GATHERED[kind].format(
-                    array=f"array {number or 1} of {settings.consensus}", compression=compression
-                )
     texts = {"value": quantity or "value"} | dict(entry.contents)
-    contents = {name: text.format(**words) for name, text in texts.items()}
-    if mixed:
-        quantity = entry.mixes
-        text = mixing.contents[kind].format(value=contents["value"])
-    elif settings.parameters_every:
+    return {name: text.format(**words) for name, text in texts.items()}
+
+
+def _describe_record(experiment: Experiment, message: Message, batch: int) -> str:
+    entry, settings, _ = experiment.resolved
+    forms = {**MIXERS.parse(settings.mixing).entry.contents, **_PARTS, ANSWER: "the reply to {value}"}
+    content = _list_contents(experiment, batch).get(message.content, message.content)
+    text = forms.get(message.form, "{value}").format(value=content)
+    return text + _name_compressor(
+        _find_compressor(settings, entry.mixes) if message.compressor is None else message.compressor
+    )
+
+
+def _describe_kind(experiment: Experiment, direction: str, kind: str, batch: int) -> str:
+    """Describe a message of an algorithm that declares only its sizes."""
+    entry, settings, _ = experiment.resolved
+    sizes: Traffic = experiment.simulation.message_bytes
+    size = getattr(sizes, direction)[kind]
+    # The server sends the uncompressed value if some devices missed its last reply.
+    is_compressed = direction != "down" or size <= sizes.up.get(kind, size)
+    name = kind.removeprefix(MISSED)
+    contents = _list_contents(experiment, batch)
+    forms = MIXERS.parse(settings.mixing).entry.contents
+    quantity = ""
+    if settings.parameters_every:
         quantity = "parameters"
-        text = f"{kind}, every {format_count(settings.parameters_every, 'round').removeprefix('1 ')}"
+        text = f"{name}, every {format_count(settings.parameters_every, 'round').removeprefix('1 ')}"
         settings = for_parameters(settings)
-        mixing = MIXERS.parse(settings.mixing).entry
+    elif entry.mixes and name in forms and (name == "value" or name not in entry.contents):
+        quantity = entry.mixes
+        text = forms[name].format(value=contents["value"])
     else:
-        quantity = ""
-        text = contents.get(kind.removeprefix(EXACT), kind)
-        compressed &= "compressor" in entry.taken and kind not in UNCOMPRESSED_KINDS and not kind.startswith(EXACT)
-        if "method" in entry.traits:
-            text = kind.removeprefix(COMPRESSED)
-            compressed = kind.startswith(COMPRESSED)
-    compressor = settings.compressor or mixing.usual.get(quantity, {}).get("compressor", "")
-    return text + (f", compressed by {compressor}" if compressed and compressor not in ("", "identity") else "")
+        text = contents.get(name, name)
+        is_compressed &= "compressor" in entry.taken and name not in UNCOMPRESSED_KINDS
+    if is_compressed:
+        text += _name_compressor(_find_compressor(settings, quantity))
+    return text + (", for each round that a returning device has missed" if kind.startswith(MISSED) else "")
 
 
-def _find_sent_array(experiment: Experiment, number: str) -> SentArray | None:
-    """Return the array of the consensus rule that has this number in a kind of message; the first has none."""
-    outline = experiment.algorithm.extras.get("_rule_outline")
-    arrays = outline(experiment.problem).arrays if outline else ()
-    return arrays[int(number or 1) - 1] if arrays else None
+def _find_compressor(settings: Settings, quantity: str) -> str:
+    return settings.compressor or MIXERS.parse(settings.mixing).entry.usual.get(quantity, {}).get("compressor", "")
 
 
-def _compresses_classes(spec: str) -> bool:
-    return bool(spec) and is_for_classes(COMPRESSORS.parse(spec).build())
+def _name_compressor(spec: str) -> str:
+    return "" if spec in ("", "identity") else f", compressed by {spec}"
 
 
 def compare_with_model_size(count: int, model: int) -> str:
@@ -175,23 +163,3 @@ def compare_with_model_size(count: int, model: int) -> str:
     if ratio >= 0.1 or not count:
         return f"{ratio:g} of the largest model, {format_bytes(model)}"
     return f"1/{model / count:,.0f} of the largest model, {format_bytes(model)}"
-
-
-def reference_bytes(experiment: Experiment) -> int:
-    """Count the bytes of the reference examples that all devices receive once, before the first round.
-
-    Algorithms that do not use the reference set do not receive it.
-    """
-    receives = "reference_at_server" not in experiment.resolved.entry.traits and reads_reference(experiment.simulation)
-    return experiment.facts["reference"]["bytes_to_distribute"] if receives else 0
-
-
-def reads_reference(simulation: Simulation) -> bool:
-    """Return whether the computation of a training round reads the reference set."""
-    state, problem = jax.tree.map(lambda leaf: False, (simulation.shapes.state, simulation.problem))
-    reference = jax.tree.map(lambda leaf: True, problem.reference)
-    numbers = jax.tree.map(lambda leaf: False, simulation.hyperparameters)
-    marks = [False, *jax.tree.leaves((state, problem._replace(reference=reference), numbers))]  # the first is the key
-    program = open_program(simulation.traced)
-    read = {id(variable) for equation in program.eqns for variable in equation.invars}
-    return any(mark and id(variable) in read for mark, variable in zip(marks, program.invars, strict=True))

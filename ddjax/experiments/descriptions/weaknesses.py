@@ -33,7 +33,8 @@ def _warn_of_missing_error_feedback(experiment: Experiment) -> str:
     """Warn if parameters are compressed with a large error, but without error feedback."""
     mixer = experiment.algorithm.extras.get("_mixers", {}).get("parameters")
     layer = find_layer(mixer, "compression") if mixer else None
-    if not layer or layer.wrap is not encoded:
+    may_send_other_arrays = "protocol" in experiment.resolved.entry.traits
+    if not layer or layer.wrap is not encoded or may_send_other_arrays:
         return ""
     (compressor,) = layer.arguments
     if 1 - probe_compressor(compressor, find_largest_model(experiment.population)).contraction <= _LARGE_ERROR:

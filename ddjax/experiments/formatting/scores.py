@@ -20,7 +20,7 @@ ADDITIONAL_METRICS = {
 }
 # Metric → name and scale.
 AXES = {"accuracy": ("accuracy", "linear"), "mse": ("MSE", "log"), "test_loss": ("loss", "linear")}
-_STATISTIC = r"(_private|_personal|_new|_extra)?(_mean|_min|_max|_p10|_p90|_average_model)?"
+_STATISTIC = r"(_private|_personal|_new|_extra)?(_mean|_min|_max|_p10|_p90|_average_model|_server_model)?"
 _ACCURACIES = rf"(balanced_|ensemble_)?accuracy{_STATISTIC}"
 # Patterns of the columns that ddjax measures → 1 if higher values are better, −1 if lower ones are, or else 0.
 _DIRECTIONS = {

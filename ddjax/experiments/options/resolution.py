@@ -175,7 +175,7 @@ def _list_component_settings(entry: AlgorithmEntry, settings: Settings, effectiv
             if setting == "partition" and not spec:
                 spec = "iid" if settings.task == NEXT_TOKEN else "dirichlet"  # the default for classes
             choice = select_entry(spec, registry)
-            if setting != "mixing" or not entry.sends:
+            if setting != "mixing" or entry.mixes or not entry.sends:
                 names |= set(choice.names)
             elif not choice.rule:  # a server needs no graph, and averages without a rule
                 names.remove("mixing")
@@ -457,7 +457,7 @@ def _choice_ignoring(name: str, resolved: ResolvedSettings) -> str:
     if "consensus" in used and name in select_entry(settings.algorithm, ALGORITHMS).names:
         return f"--consensus={settings.consensus}"
     for setting, registry in _CHOOSING.items():
-        rule_only = setting == "mixing" and entry.sends  # a server does not mix over links
+        rule_only = setting == "mixing" and entry.sends and not entry.mixes  # a server does not mix over links
         if setting in used and not rule_only and any(name in choice.names for choice in registry.entries()):
             return f"--{setting}={getattr(settings, setting)}"
     return settings.algorithm

@@ -14,7 +14,6 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.formatting.units import format_number, format_simulated_time
 from ddjax.experiments.options.measurements import without_measurements
 from ddjax.experiments.options.settings import Settings
@@ -44,7 +43,7 @@ def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:
             simulation = dry_run_simulation(experiment.simulation)
     except InputError as error:
         raise InputError(f"only training shows the costs of {settings.algorithm}, because {error}") from None
-    reference = reference_bytes(experiment)
+    reference = experiment.simulation.reference_bytes
     plain = without_measurements(settings)  # measurements need models
     for _, evaluation in experiment._replace(simulation=simulation, settings=plain).iterate():
         yield records.metrics_row(settings, evaluation, reference, experiment.facts)

@@ -62,6 +62,7 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         **({SECRET_NOISE: True} if experiment.secret is not None else {}),
         **({"title": title} if title not in ("", settings.algorithm) else {}),  # a report never imports the user's code
         **_describe_own_entries(settings),
+        **({"scored_server_model": str(name)} if (name := find_scored_server_model(settings)) else {}),
         "picked": automatic_settings(experiment),
         **({"warnings": warnings} if (warnings := [*describe_weaknesses(experiment)]) else {}),
         **({"convolution": convolution} if (convolution := _find_convolution(experiment)) else {}),
@@ -188,8 +189,16 @@ def package_versions() -> dict[str, str]:
     }
 
 
+def find_scored_server_model(settings: Settings) -> str:
+    """Return the name of the server's model if it makes all predictions in place of the devices' models."""
+    entry = ALGORITHMS.parse(settings.algorithm).entry
+    return settings.server_model or entry.defaults["server_model"] if "server_predicts" in entry.traits else ""
+
+
 def _device_model_labels(settings: Settings, facts: Any) -> np.ndarray:
-    """Return the `[N]` names of the devices' models, with the feature view (subset of the inputs) if views differ."""
+    """Return the `[N]` names of the scored models, with the feature view (subset of the inputs) if views differ."""
+    if server_model := find_scored_server_model(settings):
+        return np.full(settings.devices, f"{server_model} of the server")
     return np.repeat(group_labels(settings, facts), [group.size for group in device_groups(settings, facts)])
 
 
@@ -210,8 +219,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0, 
     Args:
       settings: settings of the run.
       evaluation: the evaluation.
-      reference: bytes of the reference sets that devices received before the first round (see
-        `messages.reference_bytes`).
+      reference: bytes of the reference sets that devices received before the first round.
       facts: metadata of the data, which name the encoders.
     """
     metric = evaluation.metric
@@ -229,6 +237,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0, 
             f"{metric}_mean_{name}": values.mean()
             for name, values in scores_by_model(settings, evaluation.score, facts).items()
         },
+        **({f"{metric}_server_model": score.mean()} if find_scored_server_model(settings) else {}),
         **local_test_columns(evaluation),
         **{
             column: figure
@@ -384,7 +393,7 @@ def build_summary(
 
 def targets_reached(rows: Collection[Mapping[str, Any]], targets: list[float]) -> dict[str, dict | None]:
     """Map each target accuracy to the round and costs of the first evaluation that reached it, or to `None`."""
-    names = ["round", "bytes_sent_total", "bytes_sent_per_device", "bytes_received_per_device"]
+    names = ["round", "bytes_sent_total", "bytes_sent_per_device", "bytes_received_per_device", "bytes_reference"]
     names += simulated_cost_labels(next(iter(rows), ()))
     evaluations: dict[str, dict | None] = {}
     for target in targets:

@@ -20,7 +20,6 @@ from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.inputs import read_options
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
-from ddjax.experiments.descriptions.messages import reference_bytes
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.scores import find_main_metrics
 from ddjax.experiments.migration.corrections import describe_errors, find_corrections
@@ -424,7 +423,7 @@ class RunCollector(Callback):
         if run.summary:  # an error after the last round, which reaches the caller
             return
         experiment = run.experiment
-        reference = reference_bytes(run.experiment)
+        reference = run.experiment.simulation.reference_bytes
         last = evaluate_snapshot(experiment.simulation, run.snapshot, run.evaluation)
         rows = (
             run.rows

@@ -1,0 +1,310 @@
+"""The check that a device depends on others only through counted messages.
+
+A dry run traces a user's function without training. Its operations mark the arrays that they get, and return marked
+stand-ins. Two analyses of that trace then find the flows that bypass the operations. One follows each device's private
+values (see `owners`), and the other follows what only the server knows.
+
+A trace has no values, so it does not tell which devices a mask selects, or in which rounds a branch is taken.
+"""
+
+import dataclasses
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Literal, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.ad_checkpoint import checkpoint_name
+
+from ddjax.algorithms.messages.owners import Owners, follow_equation, follow_until_stable, merge_owners
+from ddjax.backend.eager import is_eager, mute_debugging
+from ddjax.backend.mistakes import locate_equation
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, Var, is_literal, open_program
+from ddjax.errors import InputError
+from ddjax.stacked import tree_shapes
+from ddjax.types import Problem, PyTree
+
+Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation stands
+Role = Literal[
+    "local",  # each device has obtained its own row, as with gradients
+    "examples",  # the pooled private data
+    "uploaded",  # only the server has the array
+    "reference",  # the same, for the reference set
+    "known",  # the server has received the devices' array exactly
+    "needed",  # each device computes on its row, or sends it
+    "consulted",  # the devices compute on the array in some way
+    "kept",  # each device keeps its row at the end of the round
+    "served",  # the server computes on the array, or sends it
+    "sent",  # the devices have received the server's array exactly
+    "reached",  # the array says in advance which messages get lost
+    "mask",  # the array decides which messages are counted
+]
+_TAG = "ddjax dataflow "
+_COPYING = {"squeeze", "reshape", "copy", "slice", "dynamic_slice", "broadcast_in_dim"}
+
+
+class Audience(NamedTuple):
+    """The devices that take part in an operation, and the rounds in which they do.
+
+    Attributes:
+      branch: the innermost branch around the operation; empty if there is none.
+      mask: identity of the operation's mask; `None` for all devices.
+    """
+
+    branch: Scope = ()
+    mask: int | None = None
+
+    def includes(self, other: "Audience") -> bool:
+        """Return whether these devices are certain to take part whenever those of the other audience do."""
+        has_same_rounds = other.branch[: len(self.branch)] == self.branch
+        return has_same_rounds and self.mask in (None, other.mask)
+
+
+class Mark(NamedTuple):
+    """An `array` with a role in an operation; `first` is the device of its first row."""
+
+    array: Var
+    audience: Audience
+    first: int
+    equation: JaxprEqn
+
+
+class Dataflow:
+    """The marks of a dry run."""
+
+    def __init__(self) -> None:
+        self._marks: list[tuple[str, Any, int]] = []
+
+    def mark(self, role: Role, arrays: PyTree, mask: jax.Array | None = None, first: int = 0) -> None:
+        """Give arrays a role in an operation among the devices of a `mask`; `first` is the device of row 0."""
+        for x in jax.tree.leaves(arrays):
+            self._add(x, role, mask, first)
+
+    def stand_in(self, role: Role | None, arrays: PyTree, first: int = 0) -> PyTree:
+        """Return arrays of the same shapes that depend on nothing, as results of an operation; `None` is for public."""
+        results = jax.tree.map(lambda x: checkpoint_name(jnp.zeros_like(x), "stand-in"), arrays)
+        if role:
+            self.mark(role, results, first=first)
+        return results
+
+    def mark_data(self, problem: Problem) -> None:
+        """Say that the private examples belong to their devices."""
+        self.mark("examples", (problem.x, problem.y))
+        self.mark("local", problem.private_indices)
+
+    def mark_scope(self, scope: Scope) -> None:
+        """Say in which scope the following arrays are computed."""
+        self._add(0, "scope", scope)
+
+    def feed_back(self, results: PyTree, inputs: PyTree) -> None:
+        """Say that the `results` of a round or of a loop's body become its next `inputs`."""
+        for result, x in zip(jax.tree.leaves(results), jax.tree.leaves(inputs), strict=False):
+            self._add(result, "result", None)
+            self._add(x, "input", None)
+
+    def _add(self, x: Any, role: str, detail: Any, first: int = 0) -> None:
+        # A name is the only way to find an array again in the traced program.
+        checkpoint_name(jnp.asarray(x), f"{_TAG}{len(self._marks)}")
+        self._marks.append((role, detail, first))
+
+    def read(self, program: Jaxpr, models: tuple[int, ...] = ()) -> "Graph":
+        """Return the graph of the traced `program`; a server's model may fill all rows of the shape `models`."""
+        graph = Graph()
+        scope: Scope = ()
+        result = None  # of `feed_back`, whose next mark is the input that it becomes
+        for equation in program.eqns:
+            inputs: list[Any] = [x for x in equation.invars if not is_literal(x)]
+            if equation.primitive.name != "name" or not equation.params["name"].startswith(_TAG):
+                graph.add_equation(equation, inputs, scope, models)
+                continue
+            role, detail, first = self._marks[int(equation.params["name"].removeprefix(_TAG))]
+            if role == "scope":
+                scope = detail
+            elif role == "result":
+                result = inputs[0] if inputs else None
+            elif role == "input":
+                if result is not None and inputs:
+                    graph.feedback[result].append(inputs[0])
+            elif inputs:
+                audience = Audience(_find_branch(scope), None if detail is None else id(detail))
+                graph.roles[role].append(Mark(inputs[0], audience, first, equation))
+        return graph
+
+
+@dataclasses.dataclass
+class Graph:
+    """The arrays of a dry run.
+
+    Attributes:
+      equations: the equations of the program, without the marks.
+      successors: array → the arrays that are computed from it.
+      feedback: array → the inputs that it becomes in the next round or iteration.
+      scopes: array → the scope in which it is computed, in the order of the program.
+      originals: array → the array of which it is a copy.
+      roles: role → its marks.
+    """
+
+    equations: list[JaxprEqn] = dataclasses.field(default_factory=list)
+    successors: dict[Var, list[Var]] = dataclasses.field(default_factory=lambda: defaultdict(list))
+    feedback: dict[Var, list[Var]] = dataclasses.field(default_factory=lambda: defaultdict(list))
+    scopes: dict[Var, Scope] = dataclasses.field(default_factory=dict)
+    originals: dict[Var, Var] = dataclasses.field(default_factory=dict)
+    roles: dict[str, list[Mark]] = dataclasses.field(default_factory=lambda: defaultdict(list))
+
+    def add_equation(self, equation: JaxprEqn, inputs: list[Any], scope: Scope, models: tuple[int, ...]) -> None:
+        """Add the results of an equation."""
+        self.equations.append(equation)
+        result: Any
+        for result in equation.outvars:
+            self.scopes[result] = scope
+            for x in inputs:
+                self.successors[x].append(result)
+            if equation.primitive.name in _COPYING and inputs:
+                original = inputs[0].aval
+                is_model = bool(models) and original.shape == models and result.aval.size == models[1]
+                if is_model or result.aval.size >= original.size:
+                    self.originals[result] = inputs[0]
+
+    def find_arrays(self, role: Role) -> set[Var]:
+        """Return the arrays that have a role."""
+        return {mark.array for mark in self.roles[role]}
+
+    def list_with_originals(self, role: Role) -> list[Mark]:
+        """List the marks of a role; whoever receives a copy of an array also knows its original."""
+        marks = []
+        for mark in self.roles[role]:
+            marks.append(mark)
+            while marks[-1].array in self.originals:
+                marks.append(mark._replace(array=self.originals[marks[-1].array]))
+        return marks
+
+    def find_dependents(self, sources: Iterable[Var], barriers: Collection[Var] = (), later: bool = True) -> set[Var]:
+        """Return the arrays to which a path leads from the `sources` past no `barriers`, also in `later` rounds."""
+        reached = set()
+        pending = list(sources)
+        while pending:
+            x = pending.pop()
+            if x not in reached and x not in barriers:
+                reached.add(x)
+                pending += self.successors[x] + (self.feedback[x] if later else [])
+        return reached
+
+    def find_public(self) -> set[Var]:
+        """Return the server's arrays that all devices receive whenever they are computed."""
+        marks = self.list_with_originals("sent")
+        return {x for x, audience, *_ in marks if audience.includes(Audience(_find_branch(self.scopes.get(x, ()))))}
+
+    def lacks_broadcast(self, need: Mark, role: Role = "uploaded") -> bool:
+        """Return whether some devices may need an array that depends on what they have not received from the server."""
+        received = {mark.array for mark in self.list_with_originals("sent") if mark.audience.includes(need.audience)}
+        return need.array in self.find_dependents(self.find_arrays(role), self.find_public() | received)
+
+    def check_private_values(self, operations: str) -> None:
+        """Raise `InputError` if a private value reaches another device or the server, and advise the `operations`.
+
+        What the server can compute from the messages that it has received exactly gets the role `uploaded`.
+        """
+        owners, culprits = self._find_owners()
+        for mark in (*self.roles["needed"], *self.roles["kept"]):
+            found = owners.get(mark.array)
+            shape = getattr(mark.array.aval, "shape", ())
+            if isinstance(found, Owners) and found.is_foreign(mark.first, shape[0]):
+                text = f"this gives a device the values of others without a message; use {operations}"
+                raise _blame(culprits.get(mark.array, mark.equation), text)
+        for mark in self.roles["served"]:
+            found = owners.get(mark.array)
+            if isinstance(found, Owners) and found.is_secret:
+                text = f"this gives the server values that the devices have not sent; use the result of {operations}"
+                raise _blame(culprits.get(mark.array, mark.equation), text)
+
+    def check_server_values(self, operations: str) -> None:
+        """Raise `InputError` if the devices use what only the server has, and advise the `operations`."""
+        texts: dict[Role, str] = {
+            "reference": "only the server has the reference set, but the devices use it here; send the examples with "
+            'net.broadcast, or declare reference="devices"',
+            "uploaded": f"the devices use what only the server knows; send it to them with {operations}",
+        }
+        for role, text in texts.items():
+            suspects = self.find_dependents(self.find_arrays(role), self.find_public())
+            for need in (*self.roles["needed"], *self.roles["consulted"]):
+                if need.array in suspects and self.lacks_broadcast(need, role):
+                    raise _blame(need.equation, text)
+
+    def check_masks(self) -> None:
+        """Raise `InputError` if a mask spares the messages that would get lost."""
+        informed = self.find_dependents(self.find_arrays("reached"), later=False)
+        for mark in self.roles["mask"]:
+            if mark.array in informed:
+                text = "under --message_loss, no sender knows net.participants in advance; leave it out of this mask"
+                raise _blame(mark.equation, text)
+
+    def _find_owners(self) -> tuple[dict[Var, Any], dict[Var, JaxprEqn]]:
+        """Return array → its `Owners`, and array → the equation at which its leak begins."""
+        sources = {x: Owners.of_rows(first, _count_rows(x)) for x, _, first, _ in self.roles["local"]}
+        sources |= {mark.array: Owners.of_examples(_count_rows(mark.array)) for mark in self.roles["examples"]}
+        known = {mark.array for mark in self.list_with_originals("known")}
+        loops = [(result, x) for result, inputs in self.feedback.items() for x in inputs if _have_one_shape(result, x)]
+        owners: dict[Var, Any] = {}
+        culprits: dict[Var, JaxprEqn] = {}
+        at_server: dict[Var, JaxprEqn] = {}
+
+        def run_round(fed: list[Any]) -> list[Any]:
+            owners.update(sources)
+            at_server.clear()
+            earlier = {x: (result, value) for (result, x), value in zip(loops, fed, strict=True) if value}
+            for equation in self.equations:
+                for x, value in zip(equation.outvars, follow_equation(equation, owners), strict=True):
+                    causes = [operand for operand in equation.invars if not is_literal(operand)]
+                    if x in earlier:
+                        causes.append(earlier[x][0])
+                        value = merge_owners(value, earlier[x][1])
+                    value = sources.get(x, value)
+                    if isinstance(value, Owners) and value.has_leak and not value.is_secret:
+                        at_server[x] = equation
+                        value = None
+                    elif isinstance(value, Owners) and value.has_leak:
+                        culprits.setdefault(x, next((culprits[y] for y in causes if y in culprits), equation))
+                    elif isinstance(value, Owners) and x in known:
+                        value = value._replace(is_secret=False)
+                    owners[x] = value
+            return [owners.get(result) for result, _ in loops]
+
+        run_round(follow_until_stable(run_round, len(loops) * [None]))
+        self.roles["uploaded"] += [Mark(x, Audience(), 0, equation) for x, equation in at_server.items()]
+        return owners, culprits
+
+
+def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Jaxpr | None, Any]:
+    """Return the program and the shapes of a function; in a debugger, a function that needs values has no program."""
+    # A problem that is still on the host may have arrays of float64.
+    shapes = jax.tree.map(lambda x: x.update(dtype=jax.dtypes.canonicalize_dtype(x.dtype)), tree_shapes(arguments))
+    with mute_debugging():
+        is_debugging = is_eager()
+        try:
+            with jax.disable_jit(False):
+                # The lambda is a new function, for which JAX has no cached trace.
+                traced, results = jax.make_jaxpr(lambda *values: function(*values), return_shape=True)(*shapes)
+                return open_program(traced), results
+        except Exception:  # of any type, from the user's code
+            if not is_debugging:
+                raise
+        return None, tree_shapes(function(*arguments))
+
+
+def _blame(equation: JaxprEqn, text: str) -> InputError:
+    return InputError(f"{locate_equation(equation) or 'the result of the function'}: {text}")
+
+
+def _count_rows(x: Any) -> int:
+    return x.aval.shape[0] if x.aval.shape else 1
+
+
+def _have_one_shape(first: Any, second: Any) -> bool:
+    return first.aval.shape == second.aval.shape
+
+
+def _find_branch(scope: Scope) -> Scope:
+    """Return a scope up to its innermost branch; every loop is assumed to take at least one step."""
+    while scope and scope[-1][0] != "branch":
+        scope = scope[:-1]
+    return scope
