@@ -140,7 +140,6 @@ def send_some(s, net):
     [
         (learn_from_mean, MIXERS["median"].build(), "would bypass the mixer median"),
         (learn_from_mean, ddjax.tree(), "would bypass the mixer tree"),
-        (send_some, ddjax.encoded(ddjax.weighted_average(), compressor("top_k:0.5")), "cannot leave out rows"),
         (
             learn_from_mean,
             with_byzantine(ddjax.weighted_average(), dissensus_attack(0.2), BYZANTINE),

@@ -169,18 +169,22 @@ def test_computed_masks_select_links_and_senders():
     def lazy(s, net, step_size):
         losses, g = net.value_and_grad(s.x)
         x = net.mix(s.x - step_size * g, mask=jnp.arange(N) != s.round % N)
-        x = x + 0.1 * net.mix(x, senders=losses > jnp.median(losses))
+        x = x + 0.1 * net.mix(x, senders=losses > 0.4)
         return {"x": net.average(x, mask=jnp.arange(N) < s.round % 3)}
 
-    curves, x = study(algorithm=lazy).curves, np.zeros((N, P))
+    curves, x, senders = study(algorithm=lazy).curves, np.zeros((N, P)), []
     for round in range(ROUNDS):
         losses, present = np.array([*map(value, range(N), x)]), np.arange(N) != round % N
         matrix = W * np.outer(present, present)
         x = (matrix + np.diag(1 - matrix.sum(1))) @ (x - ETA * gradients(x))
-        x = x + 0.1 * W @ (x * (losses > np.median(losses))[:, None])
+        x = x + 0.1 * W @ (x * (losses > 0.4)[:, None])
+        senders.append((losses > 0.4).sum())
         x[: round % 3] = x[: round % 3].sum(0) / max(round % 3, 1)
-    # Three devices of the ring have four directed links, and so do two senders. On average, one device uploads.
-    check(curves, x, bits_up=ROUNDS * (4 + 4 + 1) * DENSE, bits_down=ROUNDS * DENSE, communications=ROUNDS * 8 // 3)
+    assert 0 < max(senders) < N
+    # Three devices of the ring have four directed links, and a sender has two. On average, one device uploads.
+    messages = ROUNDS * (4 + 1) + 2 * sum(senders)
+    communications = ROUNDS * 5 // 3 + np.count_nonzero(senders)
+    check(curves, x, bits_up=messages * DENSE, bits_down=ROUNDS * DENSE, communications=communications)
 
 
 def test_messages_count_by_their_dtypes_and_compressors_and_integers_stay_integers():
@@ -205,6 +209,7 @@ def test_messages_count_by_their_dtypes_and_compressors_and_integers_stay_intege
 def test_a_forgotten_broadcast_counts_in_the_rounds_that_need_it():
     @ddjax.method(state=lambda x, net: {"scale": net.upload(1 + 0 * x[:, 0]), "mean": 0 * x[0]})
     def stale(s, net, step_size):
+        net.loss(s.x)  # for which all devices need their models in every round
         mean = net.cond(s.round % 4 == 0, lambda: net.upload(net.grad(s.x)), lambda: s.mean)
         return {"x": s.x - step_size * s.scale * mean, "mean": mean}
 
@@ -236,7 +241,7 @@ def upload(s, net):
 )
 def test_only_what_the_devices_need_counts_as_a_broadcast(function, numbers, devices):
     outline = run_dry(Method(function, "h", False, "doubly", ""), (devices, P), Sampling(1, 0, True), None, {})
-    assert [outline.sizes[kind] / 4 for kinds in outline.plan.implicit.values() for kind in kinds] == numbers
+    assert [outline.messages[kind].size / 4 for kinds in outline.plan.implicit.values() for kind in kinds] == numbers
 
 
 @pytest.mark.second_tier("training")
@@ -337,27 +342,31 @@ def forget_the_participants(s, net):
 
 
 @pytest.mark.parametrize(
-    ("function", "participants", "vectors", "is_certain"),
+    ("function", "participants", "vectors"),
     [
-        (step_from_broadcast, N, 0, True),
-        (step_from_broadcast, 2, 0, True),
-        (step_from_copies, N, 0, True),
-        (step_from_compressed_model, N, 0, True),
-        (subtract_known_model, 2, 0, True),
-        (read_model_in_its_branch, N, 0, True),
-        (personalize, N, 1, True),
-        (broadcast_rarely, N, 1, False),
-        (broadcast_to_participants, N, 0, True),
-        (broadcast_to_participants, 2, 1, False),
-        (read_model_under_another_mask, 2, 0, False),
-        (forget_the_participants, N, 1, True),
-        (forget_the_participants, 2, 1, False),
+        (step_from_broadcast, N, 0),
+        (step_from_broadcast, 2, 0),
+        (step_from_copies, N, 0),
+        (step_from_compressed_model, N, 0),
+        (subtract_known_model, 2, 0),
+        (read_model_in_its_branch, N, 0),
+        (personalize, N, 1),
+        (broadcast_rarely, N, None),
+        (broadcast_to_participants, N, 0),
+        (broadcast_to_participants, 2, None),
+        (read_model_under_another_mask, 2, None),
+        (forget_the_participants, N, 1),
+        (forget_the_participants, 2, None),
     ],
 )
-def test_a_broadcast_serves_only_its_own_devices_and_rounds(function, participants, vectors, is_certain):
-    outline = run_dry(Method(function, "h", False, "doubly", ""), (N, P), Sampling(1, 0, True), None, {}, participants)
-    assert [broadcast.describe() for broadcast in outline.inferred] == ["vector in every round"] * vectors
-    assert outline.is_certain == is_certain
+def test_a_broadcast_serves_only_its_own_devices_and_rounds(function, participants, vectors):
+    method = Method(function, "h", False, "doubly", "")
+    trace = partial(run_dry, method, (N, P), Sampling(1, 0, True), None, {}, participants)
+    if vectors is None:
+        with pytest.raises(ddjax.InputError, match=r"masks or branches.*net\.broadcast"):
+            trace()
+    else:
+        assert [broadcast.describe() for broadcast in trace().inferred] == ["vector in every round"] * vectors
 
 
 @pytest.mark.parametrize("name", [name for name, entry in ALGORITHMS.own.items() if "method" in entry.traits])
@@ -367,19 +376,17 @@ def test_the_baselines_call_all_their_broadcasts(name):
     parameters = {argument: 0.5 for argument in entry.settings if not argument.startswith("_")}
     parameters |= {argument: parameter.default for argument, parameter in entry.declared.items()}
     outline = run_dry(method, (N, P), Sampling(1, 0, True), None, parameters, 2)
-    assert (outline.inferred, outline.is_certain) == ([], True)
+    assert outline.inferred == []
 
 
-def test_a_study_counts_and_names_the_model_that_a_rare_broadcast_does_not_deliver():
-    @ddjax.method(state="anchor")
-    def loopless(s, net, step_size):
-        anchor = net.cond(s.round % 4 == 0, lambda: net.broadcast(s.x[0]), lambda: s.anchor)
-        return {"x": s.x[0] - step_size * upload(s, net), "anchor": anchor}
+def test_a_study_counts_and_names_a_model_that_is_not_broadcast():
+    @ddjax.method
+    def forgetful(s, net, step_size):
+        return {"x": s.x[0] - step_size * upload(s, net)}
 
-    with pytest.warns(UserWarning, match=r"may be wrong.*net\.broadcast"):
-        result = study(algorithm=loopless)
-    assert result.curves.bits_down.iloc[-1] == N * (ROUNDS + ROUNDS // 4) * DENSE
-    assert "inferred broadcast to all devices: vector in every round; the bytes from the server are" in repr(result)
+    result = study(algorithm=forgetful)
+    assert result.curves.bits_down.iloc[-1] == N * ROUNDS * DENSE
+    assert "inferred broadcast to all devices: vector in every round" in repr(result)
 
 
 @pytest.mark.parametrize(("names", "omega"), [(["unbiased_random_k:1"], P - 1), (["identity", ""], 0)])

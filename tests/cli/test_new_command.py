@@ -48,10 +48,11 @@ def test_its_tests_pass(tmp_path, monkeypatch):
 
 
 def test_the_method_is_the_algorithm_of_the_manual():
-    """Apart from types, which the manual leaves out for brevity."""
+    """Apart from types and a title, which the manual leaves out for brevity."""
 
     def method(code):
         (function,) = (node for node in ast.parse(code).body if isinstance(node, ast.FunctionDef))
+        function.decorator_list = []
         for node in ast.walk(function):
             if isinstance(node, ast.FunctionDef):
                 node.returns = None
@@ -88,7 +89,7 @@ def test_titles_make_names(tmp_path, title, name):
         ("~nobody/3PC", "'3PC' must begin with a letter"),
         ('a "b"\n', "must begin with a letter, and have only letters"),
         ("dsgd", "'dsgd' is an algorithm of ddjax"),
-        *((word, f"'{word.lower()}' already has a meaning") for word in ("class", "torch", "json", "NumPy", "tuple")),
+        *((word, f"'{word.lower()}' already has a meaning") for word in ("class", "torch", "json", "NumPy", "lambda")),
         ("Taken", "exists; choose another name or location"),
     ],
 )

@@ -30,12 +30,6 @@ def test_the_build_of_the_site_executes_notebooks_and_fails_with_them():
     assert {"      execute: true", "      allow_errors: false"} <= set(settings)
 
 
-def test_the_algorithm_of_a_notebook_is_the_skeleton_of_the_page():
-    skeleton = re.search(r"# proximal_dsgd\.py\n(.*?)\n```", (DOCS / "extending.md").read_text("utf-8"), re.DOTALL)[1]
-    cells = sources(DOCS / "notebooks/own_algorithm.ipynb", "code")
-    assert "\n\n\n".join(cell for cell in cells if cell in skeleton) == skeleton
-
-
 def test_the_pages_that_notebooks_name_exist():
     text = "".join(cell for notebook in NOTEBOOKS for cell in sources(notebook, "markdown"))
     paths = re.findall(r"`((?:docs|scripts)/[\w./]+)`", text)

@@ -209,11 +209,17 @@ def test_a_server_stays_stable_if_devices_have_received_different_means(problem,
 
 
 @pytest.mark.parametrize(
-    ("shape", "matrix"),
-    [((64, 8, 8), (64, 64)), ((8, 8, 64), (64, 64)), ((5, 16, 32), (80, 32)), ((3, 3, 4, 2), (36, 2))],
+    ("layer", "shape", "matrix"),
+    [
+        ("query", (64, 8, 8), (64, 64)),
+        ("value", (4, 2, 16), (4, 32)),
+        ("out", (8, 8, 64), (64, 64)),
+        ("Conv_0", (15, 6, 8), (90, 8)),
+        ("Conv_0", (3, 3, 4, 2), (36, 2)),
+    ],
 )
-def test_flaxs_attention_costs_what_a_square_matrix_costs(shape, matrix):
-    message = {"kernel": jnp.zeros((2, *shape))}
+def test_a_kernel_of_flax_costs_what_its_matrix_of_inputs_and_outputs_costs(layer, shape, matrix):
+    message = {layer: {"kernel": jnp.zeros((2, *shape))}}
     assert compressed_bytes(COMPRESSORS.parse("low_rank:1").build(), message) == 4 * sum(matrix)
 
 

@@ -141,7 +141,18 @@ class _MarkedRun(_DryRun):
 
 def list_operations(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> list[str] | None:
     """Return what a rule calls on made-up data, before the run's data are known; `None` if it fails on these."""
-    calls = []
+    net = _try_rule(rule, parameters, is_central)
+    return net._calls if net else None
+
+
+def list_sent_arrays(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> list[SentArray] | None:
+    """Return what a rule sends, as `list_operations` finds it."""
+    net = _try_rule(rule, parameters, is_central)
+    return net._arrays if net else None
+
+
+def _try_rule(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> _DryRun | None:
+    finished = []
 
     def run() -> None:
         outputs = jnp.zeros((4, 16, 10))
@@ -152,11 +163,11 @@ def list_operations(rule: ConsensusRule, parameters: Mapping[str, Any], is_centr
         problem.private_counts = y[:4]
         net = _DryRun(rule, (outputs, outputs), None, is_central)
         net._apply(parameters, init_tables(rule, parameters, outputs, problem), y[0], jnp.zeros((16, 1), bool))
-        calls.extend(net._calls)
+        finished.append(net)
 
     with contextlib.suppress(Exception), contextlib.redirect_stdout(None):  # of any type, from the user's code
         jax.eval_shape(run)
-    return calls or None
+    return finished[0] if finished else None
 
 
 @dataclasses.dataclass(frozen=True)

@@ -142,6 +142,7 @@ class Graph:
       scopes: array → the scope in which it is computed, in the order of the program.
       originals: array → the array of which it is a copy.
       roles: role → its marks.
+      comparisons: operator, operands and scope → the first equation with them.
     """
 
     equations: list[JaxprEqn] = dataclasses.field(default_factory=list)
@@ -150,10 +151,14 @@ class Graph:
     scopes: dict[Var, Scope] = dataclasses.field(default_factory=dict)
     originals: dict[Var, Var] = dataclasses.field(default_factory=dict)
     roles: dict[str, list[Mark]] = dataclasses.field(default_factory=lambda: defaultdict(list))
+    comparisons: dict[tuple, JaxprEqn] = dataclasses.field(default_factory=dict)
 
     def add_equation(self, equation: JaxprEqn, inputs: list[Any], scope: Scope, models: tuple[int, ...]) -> None:
         """Add the results of an equation."""
         self.equations.append(equation)
+        if (twin := self._find_twin(equation, scope)) is not equation:
+            inputs = [*twin.outvars]
+            self.originals[equation.outvars[0]] = inputs[0]
         result: Any
         for result in equation.outvars:
             self.scopes[result] = scope
@@ -164,6 +169,13 @@ class Graph:
                 is_model = bool(models) and original.shape == models and result.aval.size == models[1]
                 if is_model or result.aval.size >= original.size:
                     self.originals[result] = inputs[0]
+
+    def _find_twin(self, equation: JaxprEqn, scope: Scope) -> JaxprEqn:
+        """Return the first equation that makes the same comparison; users write a mask such as `x > 0` twice."""
+        if equation.primitive.name not in ("gt", "ge", "lt", "le", "eq", "ne"):
+            return equation
+        operands = tuple(str(getattr(x, "val", id(x))) for x in equation.invars)
+        return self.comparisons.setdefault((equation.primitive.name, operands, scope), equation)
 
     def find_arrays(self, role: Role) -> set[Var]:
         """Return the arrays that have a role."""

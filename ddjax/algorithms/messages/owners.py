@@ -214,6 +214,8 @@ def _move_axis(step: _Step, owners: Owners) -> Owners | None:
         return _follow_update(step, owners)
     if (axis := owners.axis) is None:
         return owners
+    if not math.prod(before) * math.prod(after):
+        return None
     if name in _RULES:
         return _RULES[name](step, owners)
     if name.startswith(("reduce_", "arg", "squeeze")) and (removed := params.get("axes", params.get("dimensions"))):

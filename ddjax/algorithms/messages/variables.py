@@ -28,7 +28,7 @@ def check_changes(
     changes = {} if changes is None else changes
     if not isinstance(changes, Mapping) or not changes.keys() <= {*declared}:
         expected = f"dict({', '.join(f'{name}=…' for name in declared)})" if declared else "nothing"
-        got = f"the keys {[*changes]}" if isinstance(changes, Mapping) else f"a {type(changes).__name__}"
+        got = f"the keys {[*changes]}" if isinstance(changes, Mapping) else "no dictionary"
         raise blame(f"return {expected} for the variables that `state` declares; got {got}")
     for name in sorted(vars(state).keys() - {"_values", "_read_names", *changes}):
         raise blame(f"an assignment to the state's {name} has no effect; return it, as in dict({name}=…)")

@@ -39,14 +39,18 @@ def find_broadcasts(graph: Graph, shape: tuple[int, int]) -> list[InferredBroadc
     """Return the broadcasts that a method with the models `[N, P]` lacks; `None` if masks or branches decide that."""
     public = graph.find_public()
     partly_sent = {mark.array for mark in graph.list_with_originals("sent")} - public
-    missing = set()
-    for need, is_definite in _list_needs(graph):
-        if not graph.lacks_broadcast(need):
-            continue
-        if partly_sent or not is_definite:
-            return None
-        missing.add(need.array)
-    return _choose_broadcasts(graph, shape, public, missing)
+    unmet = [(need.array, is_definite) for need, is_definite in _list_needs(graph) if graph.lacks_broadcast(need)]
+    if unmet and partly_sent:
+        return None
+    cut = _find_cheapest_cut(graph, shape, public, {x for x, is_definite in unmet if is_definite})
+    unknown = graph.find_dependents(graph.find_arrays("uploaded"), {*public, *cut})
+    if any(x in unknown for x, _ in unmet):
+        return None
+    return [InferredBroadcast(graph.scopes[x] or (("round",),), _describe(x, shape)) for x in cut]
+
+
+def _describe(x: Any, shape: tuple[int, int]) -> Message:
+    return describe_array(x.aval.size, x.aval.dtype, shape[1])
 
 
 def _list_needs(graph: Graph) -> list[tuple[Mark, bool]]:
@@ -58,21 +62,16 @@ def _list_needs(graph: Graph) -> list[tuple[Mark, bool]]:
     return needs + [(mark, not graph.roles["sent"]) for mark in graph.roles["kept"] if mark.array in local]
 
 
-def _choose_broadcasts(
-    graph: Graph, shape: tuple[int, int], public: set[Var], missing: set[Var]
-) -> list[InferredBroadcast]:
-    """Return the cheapest broadcasts that let the devices compute the `missing` arrays; they know the `public`."""
+def _find_cheapest_cut(graph: Graph, shape: tuple[int, int], public: set[Var], missing: set[Var]) -> list[Var]:
+    """Return the arrays whose broadcast lets the devices compute the `missing` ones; they know the `public`."""
     devices, parameters = shape
     uploaded = graph.find_arrays("uploaded")
-
-    def describe(x: Any) -> Message:
-        return describe_array(x.aval.size, x.aval.dtype, parameters)
 
     def estimate_cost(x: Any) -> float:
         may_have_device_rows = devices > 1 and devices in x.aval.shape and x.aval.shape != (parameters,)
         if may_have_device_rows and x not in uploaded:
             return math.inf  # the server lacks such an array
-        return describe(x).size * math.prod(_FREQUENCIES[label[0]] for label in graph.scopes[x])
+        return _describe(x, shape).size * math.prod(_FREQUENCIES[label[0]] for label in graph.scopes[x])
 
     # An array `x` is the edge from `(x, "in")` to `(x, "out")`, whose capacity is the cost of its broadcast.
     capacities: Capacities = defaultdict(dict)
@@ -86,8 +85,7 @@ def _choose_broadcasts(
         if x in missing:
             capacities[x, "out"]["devices"] = math.inf
     at_server = _find_source_side(capacities, "server", "devices")
-    cut = [x for x in arrays if (x, "in") in at_server and (x, "out") not in at_server]
-    return [InferredBroadcast(graph.scopes[x] or (("round",),), describe(x)) for x in cut]
+    return [x for x in arrays if (x, "in") in at_server and (x, "out") not in at_server]
 
 
 def _find_source_side(capacities: Capacities, source: Any, sink: Any) -> set:

@@ -1,21 +1,23 @@
 """Tests of Proximal D-SGD."""
 
 import math
+from typing import Any
 
 import ddjax
-from ddjax.experiments import Settings, build
-from ddjax.testing import check_algorithm
 
 from proximal_dsgd import proximal_dsgd
 
 
-def test_it_passes_the_checks_of_ddjax() -> None:
-    check_algorithm(lambda population: proximal_dsgd(population, ddjax.weighted_average()))
+def summarize(**settings: Any) -> dict[str, Any]:
+    return ddjax.train(devices=4, models="linear", local_steps=3, rounds=10, verbose=False, **settings).summary
+
+
+def test_each_device_sends_its_model_to_two_neighbours() -> None:
+    summary = summarize(algorithm=proximal_dsgd)
+    assert summary["bytes_sent_per_device"] == 10 * 2 * 4 * summary["parameters_per_device"]
 
 
 # TODO: a case in which the result of your idea is known
 def test_without_a_pull_it_is_dsgd() -> None:
-    plain = Settings(algorithm="dsgd", devices=4, models="linear", local_steps=3, rounds=10, eval_every=10)
-    expected = build(plain).run()[-1].loss
-    loss = build(plain, algorithm="proximal_dsgd", pull=0.0).run()[-1].loss
-    assert math.isclose(loss, expected, rel_tol=1e-5)
+    loss = summarize(algorithm=proximal_dsgd, pull=0.0)["loss"]
+    assert math.isclose(loss, summarize(algorithm="dsgd")["loss"], rel_tol=1e-5)

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.algorithms.consensus.dry_runs import list_sent_arrays
+from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.data import DATASETS, PARTITIONS
 from ddjax.data.dataset import INPUT_FIELDS
@@ -36,6 +38,8 @@ Job = Literal["run", "sweep", "study"]
 _LAST_WITH_EARLIER_FORMATS = "0.12.0"  # which continues all work of the first two formats
 _DISTILLS_IN_STEPS = "distillation", "server_distillation", "async_distillation"
 _AUGMENTS_REFERENCE = *_DISTILLS_IN_STEPS, "dual_distillation", "feddf", "compressed_feddf"
+_SENDS_CLASS_MEANS = "fed_distill", "fedproto", "fedtgp", "fedgh"
+_SPARED_LOST_MESSAGES = "lg_fedavg", "fml", "feddf", "compressed_feddf", "fedavg_per_architecture"
 _READS_RATE = "qffl", "apfl", "augmented_distillation", "dual_distillation"
 _HAS_WRONG_NOISE = (
     "centralized",
@@ -307,6 +311,34 @@ def _rescales_for_weights(run: _Run) -> bool:
     paths = filter(os.path.isfile, weight_files(run.config["flags"]).values())
     scalings = (schema["scaling"] for schema in map(read_schema, paths) if schema)
     return any(scaling != run.data.get("standardized", {}).get("inputs", scaling) for scaling in scalings)
+
+
+def _is_changed_protocol(run: _Run) -> bool:
+    """Return whether a user's protocol would get other starts in its sweep, or other messages in its run."""
+    is_protocol = run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
+    return is_protocol and bool(run.job == "sweep" or run["compressor"] or run["byzantine"] or run["message_loss"])
+
+
+def _may_send_short_numbers(run: _Run) -> bool:
+    """Return whether a user's rule sends Booleans or short floats; without its code, it may."""
+    if run["consensus"] in CONSENSUS.own or run.revision < 11:
+        return False
+    if run["consensus"] not in CONSENSUS:
+        return True
+    rule = find_rule(run["consensus"])
+    parameters = {argument: run.config["flags"].get(name) or 1 for argument, name in rule.settings.items()}
+    arrays = list_sent_arrays(rule, parameters, run["mixing"] == "server")
+    return arrays is None or any(array.dtype in ("bool", "float16", "bfloat16") for array in arrays)
+
+
+def _may_factor_convolutions(run: _Run) -> bool:
+    return run.revision == 12 and (_may_factor_attention(run) or (run.algorithm == "powersgd" and run.has_code))
+
+
+def _times_reference_set(run: _Run) -> bool:
+    entry = ALGORITHMS.own.get(run.algorithm)
+    is_timed = run["clock"] or "clock" in run.config["picked"]
+    return bool(is_timed and entry and learns_from_reference(entry) and "reference_at_server" not in entry.traits)
 
 
 _CORRECTIONS = (
@@ -637,4 +669,32 @@ _CORRECTIONS = (
     ),
     Correction(13, "distillation also learned from the positions at which attention_mask is 0", _distills_padding),
     Correction(13, "loaded weights got inputs with another scaling than in their training", _rescales_for_weights),
+    Correction(
+        13,
+        "the devices of a protocol started from different parameters, and its messages had other prices",
+        _is_changed_protocol,
+    ),
+    Correction(
+        13,
+        "if its consensus rule sends Booleans or floats of 16 bits, they were counted with too many bytes",
+        _may_send_short_numbers,
+        changes_bytes=True,
+    ),
+    Correction(
+        13,
+        "each class mean was counted with an index of four bytes instead of a bit",
+        lambda run: run.algorithm in _SENDS_CLASS_MEANS,
+    ),
+    Correction(
+        13,
+        "the server's lost messages were not counted",
+        lambda run: run["message_loss"] and run.algorithm in _SPARED_LOST_MESSAGES,
+    ),
+    Correction(
+        13,
+        "if its Flax models have 1-D convolutions or attention, low-rank compression could confuse the two",
+        _may_factor_convolutions,
+        changes_bytes=True,
+    ),
+    Correction(13, "distributing the reference set took no simulated time and no energy", _times_reference_set),
 )

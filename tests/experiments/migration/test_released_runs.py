@@ -50,6 +50,8 @@ REFUSED = {
     "e8ba0ebf/views": "paid for all columns",
     "de43cb1/protected": "despite differential privacy",
     "1420d709/epsilon": "despite differential privacy",
+    "1420d709/protocol": "had other prices",
+    "1420d709/booleans": "bytes instead of",
 }
 # Runs that reports mark, because only the code of their rules shows that no correction concerns them.
 DOUBTFUL = "66b13f7c/two_arrays", "66b13f7c/two_arrays_server", "1de73b06/gathers"

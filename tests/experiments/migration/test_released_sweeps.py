@@ -93,13 +93,22 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["protocol", "booleans", "repeated", "classes", "renamed"])
+@pytest.mark.parametrize("name", ["repeated", "classes", "renamed"])
 def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypatch, name):
     out = copied("1420d709", f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
     assert call(*command.replace("client_fraction", "participation").split()[2:], "--seeds=3") == 0
     assert_equal_to_twin(out, "1420d709", name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "reason"), [("protocol", "had other prices"), ("booleans", "too many bytes")])
+def test_a_half_finished_sweep_of_0_12_with_a_corrected_error_is_refused(tmp_path, monkeypatch, capsys, name, reason):
+    out = copied("1420d709", f"sweeps/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert call(*json.loads((out / "sweep.json").read_text("utf-8"))["command"].split()[2:]) == 2
+    assert reason in capsys.readouterr().err
 
 
 KEYWORDS = {"devices": 4, "models": "linear", "rounds": 20, "eval_every": 10, "host_devices": 1, "seeds": 3}
