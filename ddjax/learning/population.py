@@ -378,8 +378,8 @@ class Population:
         group = group._replace(chunk=find_training_chunk(self, group))
         trained, phase = group.map(trainer.train, shared, stacked, parts)
         if group.learner.protected:
-            is_range = isinstance(ids, slice) and ids.step is None
-            mark_private_steps(key, phase.loss, trainer.most_steps, range(self.size)[ids if is_range else slice(None)])
+            rows = ids if isinstance(ids, slice) and ids.step is None else slice(None)
+            mark_private_steps(key, phase.loss, trainer.most_steps, range(self.size)[rows])
         return trained, phase
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:

@@ -49,7 +49,7 @@ class Price(NamedTuple):
     is_compressed: bool
     extra_bytes: Any = None
 
-    def count(self, mask: jax.Array) -> dict[str, jax.Array]:
+    def count_forms(self, mask: jax.Array) -> dict[str, jax.Array]:
         """Return form → how many each sender sends `[n]`, given a mask of senders `[n]` or of their rows `[n, M]`."""
         if WHOLE in self.sizes:
             return {WHOLE: mask.astype(jnp.int32)}

@@ -108,7 +108,7 @@ def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: 
     """Return the numbers of messages that carry the rows `send` `[N, b, 1]` of a gathered array."""
     devices, count, _ = send.shape
     once = jnp.ones(devices, jnp.int32)
-    by_sender = _price_rows(mixer, array, count).count(once if array.rows == "all" else send[..., 0])
+    by_sender = _price_rows(mixer, array, count).count_forms(once if array.rows == "all" else send[..., 0])
     if array.is_answer:
         return Traffic(down=by_sender)
     if "central" not in mixer.traits:

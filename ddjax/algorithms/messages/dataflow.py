@@ -219,8 +219,7 @@ class Graph:
         owners, culprits = self._find_owners()
         for mark in (*self.roles["needed"], *self.roles["kept"]):
             found = owners.get(mark.array)
-            shape = getattr(mark.array.aval, "shape", ())
-            if isinstance(found, Owners) and found.is_foreign(mark.first, shape[0]):
+            if isinstance(found, Owners) and found.is_foreign(mark.first, _count_rows(mark.array)):
                 text = f"this gives a device the values of others without a message; use {operations}"
                 raise _blame(culprits.get(mark.array, mark.equation), text)
         for mark in self.roles["served"]:

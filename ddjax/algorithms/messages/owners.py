@@ -81,7 +81,7 @@ def merge_owners(*values: Any) -> Owners | None:
     unknown = Owners(None, None, any(item.is_secret for item in items), any(item.has_leak for item in items))
     if any(item.devices is None for item in items):
         return unknown
-    axes = {item.axis for item in items} - {None}
+    axes = {item.axis for item in items if item.axis is not None}
     if len(axes) > 1:
         return unknown._replace(has_leak=True)
     devices = items[0].devices
@@ -105,7 +105,9 @@ def follow_until_stable(run: Callable[[list[Any]], Sequence[Any]], carried: list
 def _are_equal(first: Any, second: Any) -> bool:
     if not (isinstance(first, Owners) and isinstance(second, Owners)):
         return first is second
-    return all(np.array_equal(a, b) for a, b in zip(first, second, strict=True))
+    return first._replace(devices=None) == second._replace(devices=None) and np.array_equal(
+        first.devices, second.devices
+    )
 
 
 def follow_equation(equation: JaxprEqn, values: dict[Any, Any]) -> list[Any]:
@@ -119,7 +121,7 @@ def follow_equation(equation: JaxprEqn, values: dict[Any, Any]) -> list[Any]:
         # Before JAX uses an index, it selects between that index and its sum with the length of the axis.
         keeps_positions = name in _KEEP_POSITIONS and any(value is _POSITIONS for value in inputs)
         return count * [_POSITIONS if name == "iota" or keeps_positions else None]
-    if name == "mul" and any(is_literal(x) and not np.any(x.val) for x in equation.invars):
+    if name == "mul" and not all(np.any(getattr(x, "val", 1)) for x in equation.invars):
         return [None]
     if name in ("concatenate", "stack"):
         return [_follow_joining(equation, inputs)]
@@ -135,7 +137,7 @@ def follow_equation(equation: JaxprEqn, values: dict[Any, Any]) -> list[Any]:
 
 
 def _follow_program(program: Jaxpr, inputs: Sequence[Any]) -> list[Any]:
-    values = dict(zip(program.invars, inputs, strict=True))
+    values: dict[Any, Any] = dict(zip(program.invars, inputs, strict=True))
     for equation in program.eqns:
         values.update(zip(equation.outvars, follow_equation(equation, values), strict=True))
     return [None if is_literal(x) else values.get(x) for x in program.outvars]

@@ -124,7 +124,7 @@ class DryRun(ProtocolOperations):
         replaced = self._replace_models(devices)
         self._flow.mark("consulted", (new_devices, phase.collected))
         gradients = phase.gradients and self._stand_in_groups(phase.gradients)
-        stand_in = self._flow.stand_in("local", phase._replace(gradients=None, steps=None))
+        stand_in = self._flow.stand_in("local", phase._replace(gradients=None))
         return replaced, stand_in._replace(gradients=gradients, steps=self._flow.stand_in(None, phase.steps))
 
     def _distill(self, population: Population, x: Any, targets: Any, loss: Compare, epochs: int, active: Any) -> None:

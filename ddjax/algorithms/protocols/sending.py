@@ -275,7 +275,7 @@ class MessageOperations:
         else:
             decoded, price = self._encode(x)
         messages = price.describe(name or _describe_arrays(x))
-        for form, counts in price.count(sent).items():
+        for form, counts in price.count_forms(sent).items():
             self._count(direction, messages[form], self._route(direction, self._spread(counts, group, jnp.int32)))
         if direction == "down":
             return decoded, arrived

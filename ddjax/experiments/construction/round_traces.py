@@ -4,6 +4,7 @@ The trace includes ddjax's own code, so it says something only about work that t
 """
 
 import dataclasses
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -46,11 +47,12 @@ class RoundTracer(NamedTuple):
     def record(self) -> dict[str, Any]:
         """Return the `fingerprint`, and a hash of the `context` in which the same code gives the same one."""
         shapes = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree.leaves_with_path(self.shapes)]
-        context = [__version__, jax.default_backend(), self.resolved.settings.precision, shapes, sorted(self.values)]
+        context: list[Any] = [__version__, jax.default_backend(), self.resolved.settings.precision]
+        context += [shapes, sorted(self.values)]
         try:
             fingerprint = compute_once((RoundTracer, Identity(self.blueprint), str(shapes)), self._trace_any_values)
         except TypeError:  # as for `if` on a traced number
-            fingerprint = fingerprint_function(lambda *data: self._run(*data, self.values), abstract_key(), self.shapes)
+            fingerprint = fingerprint_function(partial(self._run, values=self.values), abstract_key(), self.shapes)
             context.append(self.values)
         return {"context": hash_text(context), "fingerprint": fingerprint}
 

@@ -3,7 +3,7 @@
 import contextlib
 from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from ddjax.backend.fingerprints import Fingerprint, hash_text, join_fingerprints
 from ddjax.data.labels import join_names
@@ -18,6 +18,7 @@ from ddjax.experiments.storage.code_changes import compare_code, is_confirmed, o
 from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.models.build import Constructor
 from ddjax.models.modules import is_converted
+from ddjax.models.registry import ModelEntry
 from ddjax.registry import BoundSpec, NamedObject
 
 
@@ -102,7 +103,7 @@ def _hide_hardware(config: Mapping[str, Any]) -> contextlib.AbstractContextManag
 
 def _fingerprint_predictions(model: NamedObject, config: Mapping[str, Any]) -> Fingerprint | None:
     """Trace what a JAX model computes in evaluation mode today; `None` for other models."""
-    if is_converted(model.entry):
+    if is_converted(cast(ModelEntry, model.entry)):
         return None
     with _hide_hardware(config):
         constructor = _build_constructor(model, config)
