@@ -9,8 +9,9 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms import events
+from ddjax.algorithms.preferences import FOR_SOFT_DECISIONS
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_many_classes, warn_of_rare_draws
+from ddjax.algorithms.weaknesses import warn_of_rare_draws
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.backend.sharding import pad_to_shards, replicate_stacked
 from ddjax.learning import Population, draw_without_replacement, round_keys
@@ -208,7 +209,8 @@ ALGORITHMS.add(
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
         title="Asynchronous distillation",
-        warnings=(warn_of_rare_draws, warn_of_many_classes),
+        prefers=FOR_SOFT_DECISIONS,
+        warnings=(warn_of_rare_draws,),
         # A higher temperature flattens the loss, so that several local steps do not overshoot with a constant weight.
         recommended={
             "divergence": "kl",

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.dsgd import State, dsgd
+from ddjax.algorithms.preferences import prefer_several_steps
 from ddjax.algorithms.registry import ALGORITHMS, AVERAGING
 from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.errors import check_number
@@ -65,6 +66,7 @@ ALGORITHMS.add(
         traits={"penalizes"},
         title="DFedAvgM",
         recommended={"local_epochs": 1},
+        prefers={"local_steps": prefer_several_steps("dsgd")},
         warnings=(warn_of_one_step("dsgd"),),
     )
 )

@@ -6,10 +6,11 @@ from typing import Any
 
 import jax
 
+from ddjax.algorithms.preferences import ONE_EPOCH
 from ddjax.algorithms.protocols.algorithm import build_protocol
 from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.algorithms.protocols.setup import Setup
-from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry
+from ddjax.algorithms.registry import ALGORITHMS, WITH_SERVER, AlgorithmEntry, DataSize, Preference
 from ddjax.algorithms.weaknesses import (
     warn_of_fewer_than_two_bits,
     warn_of_public_statistics,
@@ -73,6 +74,11 @@ def ds_fl(
     return build_protocol(Setup(population, compressor, reference_batch_size), step, check=check)
 
 
+def _choose_temperature(settings: Any, data: DataSize) -> float | None:
+    """Return a temperature that falls with the number of classes, from the paper's 0.1 for ten classes."""
+    return float(f"{0.1 / math.log10(data.classes) ** 2:.1g}") if data.classes > 10 else None
+
+
 def _warn_of_flat_targets(run: Any) -> str:
     """Warn if a certain soft decision keeps too little probability after sharpening."""
     classes = run.population.groups[0].learner.task.width or run.facts["outputs"]
@@ -81,7 +87,7 @@ def _warn_of_flat_targets(run: Any) -> str:
         return ""
     return (
         f"with {classes:,} classes, --sharpening_temperature={temperature:g} flattens the targets of ds_fl instead of "
-        f"sharpening them; try {0.1 / math.log10(classes) ** 2:.1g}"
+        f"sharpening them; try {_choose_temperature(run.settings, DataSize(classes, 0))}"
     )
 
 
@@ -99,6 +105,10 @@ ALGORITHMS.add(
         },
         title="DS-FL",
         recommended={"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
+        prefers={
+            "local_epochs": ONE_EPOCH,
+            "sharpening_temperature": Preference(_choose_temperature, "a higher one flattens targets of many classes"),
+        },
         warnings=(
             _warn_of_flat_targets,
             warn_of_short_local_training,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry
+from ddjax.algorithms.registry import ALGORITHMS, SENDING, AlgorithmEntry, Preference
 from ddjax.backend.exchange import read_rows
 from ddjax.backend.sharding import replicate_stacked
 from ddjax.errors import InputError
@@ -226,5 +226,6 @@ ALGORITHMS.add(
         measure=measure_averaging,
         offers="parameters",
         title="Dynamic averaging",
+        prefers={"divergence_threshold": Preference(0.1, "a higher threshold can cost many points of accuracy")},
     )
 )

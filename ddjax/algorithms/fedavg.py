@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms.clipping import ClippedAverage
+from ddjax.algorithms.preferences import prefer_several_steps
 from ddjax.algorithms.registry import ALGORITHMS, SAMPLING, UNTIMED, AlgorithmEntry, default_server_learning_rate
 from ddjax.algorithms.server_link import Residuals, ServerLink, init_residuals, server_link
 from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, Weights, complete_parameters
@@ -551,6 +552,7 @@ ALGORITHMS.add(
         settings=_SETTINGS | {"proximal_weight": "proximal_weight"},
         title="FedProx",
         recommended={"local_epochs": 20},
+        prefers={"local_steps": prefer_several_steps("fedavg")},
         warnings=(warn_of_one_step("fedavg"),),
     )
 )

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry
+from ddjax.algorithms.registry import ALGORITHMS, ATTACKABLE, AlgorithmEntry, Preference
 from ddjax.learning import Population, round_keys
 from ddjax.learning.reference_phase import check_reference_training, train_with_pseudo_labels
 from ddjax.mixing.registry import OVER_LINKS
@@ -160,6 +160,7 @@ def _labels_bytes(population: Population, problem: Problem) -> int:
 
 
 _CONTENTS = {"labels": "labels of {reference} reference examples", "consensus": "{reference} labels by majority vote"}
-_VOTING = partial(AlgorithmEntry, contents=_CONTENTS, traits={"labels"}, sends="soft_decisions")
+_PREFERRED = {"local_epochs": Preference(1, "the votes of untrained models would become lasting labels")}
+_VOTING = partial(AlgorithmEntry, contents=_CONTENTS, traits={"labels"}, sends="soft_decisions", prefers=_PREFERRED)
 ALGORITHMS.add(_VOTING("fedct", fedct, uses=ATTACKABLE, title="FedCT"))
 ALGORITHMS.add(_VOTING("fedct_neighbors", fedct_neighbors, uses=(*ATTACKABLE, *OVER_LINKS), title="FedCT on a graph"))

@@ -5,6 +5,7 @@ import dataclasses
 import jax
 import jax.numpy as jnp
 
+from ddjax.algorithms.preferences import ONE_EPOCH
 from ddjax.algorithms.protocols.algorithm import build_protocol
 from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.algorithms.protocols.setup import Setup
@@ -158,6 +159,7 @@ ALGORITHMS.add(
         },
         title="FedMD",
         recommended={"local_epochs": 4, "optimizer": "adam", "learning_rate": 0.001, "reference_batch_size": 5000},
+        prefers={"local_epochs": ONE_EPOCH},
         warnings=(warn_of_short_local_training, warn_of_public_statistics, warn_of_fewer_than_four_bits),
     )
 )

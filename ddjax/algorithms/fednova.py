@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import CLIENT_SETTINGS, WITH_CLIENTS, Clients, Variant, build_fedavg
-from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.registry import ALGORITHMS, Preference
 from ddjax.algorithms.weaknesses import count_local_steps
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Population, single_group
@@ -79,6 +79,7 @@ ALGORITHMS.add(
         contents={"parameters": "parameters and an amount of local work"},
         title="FedNova",
         recommended={"local_epochs": 2},
+        prefers={"local_epochs": Preference(1, "with equally many local steps, it equals fedavg")},
         warnings=(_warn_of_equal_steps,),
     )
 )

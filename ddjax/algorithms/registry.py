@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Callable, Mapping, Set
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from ddjax.mixing.registry import FAULTS, with_link_rates
 from ddjax.registry import ConfiguredEntry, Registry
@@ -76,6 +76,25 @@ TRAITS = {
 }
 
 
+class DataSize(NamedTuple):
+    """The numbers of `classes`, which is 0 in regression, and of `reference` examples."""
+
+    classes: int
+    reference: int
+
+
+class Preference(NamedTuple):
+    """An algorithm's default for a setting that the user has left alone.
+
+    Attributes:
+      value: the value, or a function `(settings, DataSize)` that returns it, or `None` for the usual default.
+      reason: why the usual default does not suit; a run prints it after the word "because".
+    """
+
+    value: Any
+    reason: str
+
+
 def default_server_learning_rate(settings: Any) -> float:
     """Return the default learning rate for the optimizer that `--server_optimizer` selects."""
     return 1.0 if settings.server_optimizer in ("sgd", "momentum", "nesterov") else 0.01
@@ -123,6 +142,8 @@ class AlgorithmEntry(ConfiguredEntry):
         function of the settings. A dictionary with the keys `value` and `min_classes` applies only to data with at
         least that many classes. A dictionary with the keys `first_suitable` and `with_augment` lists consensus rules,
         the best first, for runs without and with augmentation.
+      prefers: mapping from the names of settings to the `Preference` that applies unless the user or
+        `--recommended` gives a value. A run records the value as if it had been given.
       warnings: functions `(Experiment) → str`, each of which says why the run's settings handicap the algorithm, or
         returns an empty string.
       reference_flops: cost of the algorithm for the simulated time, as `(settings, forward, backward) → (before,
@@ -146,6 +167,7 @@ class AlgorithmEntry(ConfiguredEntry):
     title: str = ""
     recommended: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     warnings: tuple[Callable[[Any], str], ...] = ()
+    prefers: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
     reference_flops: Callable[[Any, Any, Any], tuple[Any, Any]] | None = dataclasses.field(default=None, kw_only=True)
     specialize: Callable[["AlgorithmEntry", Any], "AlgorithmEntry"] | None = dataclasses.field(
         default=None, kw_only=True

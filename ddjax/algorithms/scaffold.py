@@ -14,6 +14,7 @@ from ddjax.algorithms.fedavg import (
     make_server_predict,
     replicate_tree,
 )
+from ddjax.algorithms.preferences import prefer_several_steps
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.server_link import Residuals, init_residuals, server_link
 from ddjax.backend.exchange import put_rows, take_rows
@@ -135,5 +136,12 @@ def scaffold(
 
 _SETTINGS = CLIENT_SETTINGS | {"server_step_size": "server_step_size"}
 ALGORITHMS.add(
-    WITH_CLIENTS("scaffold", scaffold, settings=_SETTINGS, title="SCAFFOLD", recommended={"local_epochs": 5})
+    WITH_CLIENTS(
+        "scaffold",
+        scaffold,
+        settings=_SETTINGS,
+        title="SCAFFOLD",
+        recommended={"local_epochs": 5},
+        prefers={"local_steps": prefer_several_steps("fedavg if all devices take part")},
+    )
 )

@@ -170,19 +170,6 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
     return warn_of_few_bits(run, bits + 1, ", or --consensus=fresh_tracking")
 
 
-def warn_of_many_classes(run: Any) -> str:
-    """Warn if soft decisions are so small that their squared distance has almost no gradient."""
-    _, settings, used = run.resolved
-    classes = len(run.facts["classes"] or ())
-    is_squared = "divergence" in used and settings.divergence == "squared_euclidean"
-    if classes < MANY_CLASSES or not is_squared or not settings.distillation_weight:
-        return ""
-    return (
-        f"with {classes:,} classes, {settings.algorithm} gains little over local training from the squared distance of "
-        "soft decisions; add --recommended, which uses --divergence=kl"
-    )
-
-
 def warn_of_public_statistics(run: Any) -> str:
     """Warn if a reference set from another source sets the running statistics of the models."""
     source = run.facts["reference"]["source"]

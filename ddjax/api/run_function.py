@@ -11,6 +11,7 @@ from ddjax.api.keywords import TrainKeywords
 from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.backend import sharding, unstable
 from ddjax.backend.derivatives import find_jumps
+from ddjax.backend.memo import hand_over_results
 from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import execution
@@ -65,7 +66,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
       >>> metrics["accuracy_mean"].shape, metrics["bytes_sent_total"][0].tolist()
       ((2, 3), [0.0, 208000.0, 416000.0])
     """
-    with errors_in_keywords(settings), unstable.eval_context():  # the caller may be tracing
+    with errors_in_keywords(settings), hand_over_results(), unstable.eval_context():  # the caller may be tracing
         request = read_keywords(settings, sweeping=False)
         chosen = complete_settings(request.take(Settings), request.present, request.inherited)
         experiment = build_experiment(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))

@@ -1,6 +1,7 @@
 """Results that the runs of a sweep share, such as a loaded dataset; outside a sweep, nothing is kept."""
 
 import contextlib
+import dataclasses
 import gc
 import threading
 from collections import OrderedDict
@@ -85,7 +86,22 @@ class Memo:
             gc.collect()  # models and programs have reference cycles
 
 
+@dataclasses.dataclass
+class _Handover:
+    """Results that were computed ahead of their use; each is kept only until it is used."""
+
+    results: dict[Hashable, Any] = dataclasses.field(default_factory=dict)
+    is_ahead: bool = False
+
+    def recall(self, key: Hashable, compute: Callable[[], T]) -> T:
+        value = self.results.pop(key) if key in self.results else compute()
+        if self.is_ahead:
+            self.results[key] = value
+        return value
+
+
 _MEMO: ContextVar[Memo | None] = ContextVar("memo", default=None)
+_HANDOVER: ContextVar[_Handover | None] = ContextVar("handover", default=None)
 
 
 def share_results(memo: Memo) -> contextlib.AbstractContextManager[None]:
@@ -111,5 +127,26 @@ def count_constants(name: str, size: int) -> None:
 
 def compute_once(key: Hashable, compute: Callable[[], T]) -> T:
     """Return `compute()`, which the caller must not modify; `key` must hold everything on which it depends."""
-    memo = _MEMO.get()
+    memo = _MEMO.get() or _HANDOVER.get()
     return memo.recall((key, jax.enable_x64.value), compute) if memo else compute()
+
+
+def hand_over_results() -> contextlib.AbstractContextManager[None]:
+    """Let `compute_ahead` keep results for a single run, inside the `with` block."""
+    return set_temporarily(_HANDOVER, _Handover())
+
+
+def compute_ahead(key: Hashable, compute: Callable[[], T]) -> T:
+    """Do what `compute_once` does, and keep what `compute` loads until the run needs it, or `end_handover`."""
+    handover = _HANDOVER.get() or _Handover()
+    handover.is_ahead = True
+    try:
+        return compute_once(key, compute)
+    finally:
+        handover.is_ahead = False
+
+
+def end_handover() -> None:
+    """Forget the results of `compute_ahead` that have not been used."""
+    if handover := _HANDOVER.get():
+        handover.results.clear()

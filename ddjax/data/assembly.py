@@ -13,7 +13,7 @@ from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import NEXT_TOKEN, Targets, check_task, join_names, read_targets
 from ddjax.data.limits import check_memory
-from ddjax.data.owners import sort_owners
+from ddjax.data.owners import find_test_owners, sort_owners
 from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.preprocessing.arrays import check_examples, check_inputs, check_targets, convert_inputs, index_owners
 from ddjax.data.preprocessing.audio import choose_length, equalize_lengths
@@ -102,7 +102,8 @@ def _assemble(splits: Splits, options: ReadOptions) -> Dataset:
         if extra := [name for name in test.names if name not in (*table.names, *test.unnamed)]:
             notes += (f"columns that only {test.path} has are not used: {join_names(extra)}",)
         test = drop_unlabelled_rows(test.without_empty_rows(), roles.target)
-        test = test._replace(parts=tuple(part._replace(device="") for part in test.parts))
+        if not {part.device for part in test.parts} <= {part.device for part in train.parts}:
+            test = test._replace(parts=tuple(part._replace(device="") for part in test.parts))
         table = concatenate_tables(train.path, [table, test])
         table = table._replace(data=table.data.select(train.names))
         notes += tuple(note for note in test.notes if note not in notes)
@@ -173,6 +174,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         dataset = from_documents(texts[:rows], texts[rows:], options, path, owner, owners, notes)
         return dataset._replace(columns=(Column(roles.input, "text"),))
     train, test = np.split(np.arange(table.rows), [rows])
+    has_own_tests = owner is not None and np.isin(owner[test], owner[train]).any()
     positions = None
     if not (len(test) or options.unlabeled):
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
@@ -204,6 +206,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     make = partial(
         Dataset, y_train=y[train], y_test=y[test], outputs=outputs, classes=classes, columns=columns,
         owner=None if owner is None else owner[train], owners=owners, rows=positions,
+        test_owner=owner[test] if owner is not None and has_own_tests else None,
     )  # fmt: skip
     if roles.input:
         attributes = text_attributes([texts[row] for row in train], [texts[row] for row in test], options, notes)
@@ -266,6 +269,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         check_inputs(path, "train", train)
         return convert_inputs(path, unlabeled_dataset(train.x, notes=notes), train.kind, source, options)
     positions = None
+    has_test_split = test is not None
     if test is None:
         owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
         training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner)
@@ -291,6 +295,8 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
         targets = targets._replace(classes=_name_classes(path, targets.classes, train.classes))
     dataset = Dataset(train.x, targets.y_train, test.x, targets.y_test, targets.outputs, owner, owners=owners)
     dataset = dataset._replace(classes=targets.classes, notes=notes + targets.notes, rows=positions)
+    if has_test_split:
+        dataset = dataset._replace(test_owner=find_test_owners(owners, *index_owners(path, "owner", test)))
     if keeps_inputs and "vocabulary_size" not in source:
         return dataset._replace(source=source)
     return convert_inputs(path, dataset, train.kind, source, options)

@@ -1,5 +1,7 @@
 """The order of a dataset's owners, which decides the device, and so the node of the graph, that each owner gets."""
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from ddjax.data.dataset import Dataset
@@ -15,3 +17,11 @@ def sort_owners(dataset: Dataset) -> Dataset:
     places = np.array([*map(place_of.get, dataset.owners), -1])  # the last entry is for the owner −1
     test_owner = None if dataset.test_owner is None else places[dataset.test_owner]
     return dataset._replace(owner=places[dataset.owner], owners=names, test_owner=test_owner)
+
+
+def find_test_owners(owners: Sequence[str], test_owner: np.ndarray | None, names: Sequence[str]) -> np.ndarray | None:
+    """Translate `test_owner` `[T]`, which indexes `names`, into indices of `owners`; see `Dataset.test_owner`."""
+    places = {name: place for place, name in enumerate(owners)}
+    if test_owner is None or places.keys().isdisjoint(names):
+        return None
+    return np.array([places.get(name, -1) for name in names])[test_owner]

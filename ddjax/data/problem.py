@@ -534,7 +534,7 @@ def _with_reference_size(options: SplitOptions, dataset: Dataset, total: int, un
             raise InputError("with the reference source none, there is no reference set; leave out reference_size")
         return options
     available = total if source is None else len(source.x_train)
-    size = options.reference_size or min(2000, total // 4, available)
+    size = options.reference_size or min(references.choose_reference_size(total), available)
     if not options.reference_size and not options.external:
         if unlisted < 1:
             raise NoReferenceError(

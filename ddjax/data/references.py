@@ -161,3 +161,8 @@ def check_reference_source(dataset: Dataset, source: Dataset, size: int, name: s
                 f"the reference data {name} range from {least} to {most}, which does not fit the dtype "
                 f"{inputs.dtype} of the devices' data"
             )
+
+
+def choose_reference_size(examples: int) -> int:
+    """Return the default size of the reference set, given the number of training examples."""
+    return min(2000, examples // 4)

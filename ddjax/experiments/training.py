@@ -12,14 +12,16 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.backend import host, sharding
+from ddjax.backend.memo import hand_over_results
 from ddjax.backend.processes import max_over_processes
 from ddjax.commands import command_invocation, quote
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
-from ddjax.experiments.construction.completion import complete_settings
+from ddjax.experiments.construction.completion import complete_settings, list_chosen_names
 from ddjax.experiments.construction.experiment import build_experiment, trace_users_code
+from ddjax.experiments.construction.preferences import prefer_for_data
 from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.formatting.units import format_duration
@@ -129,7 +131,7 @@ def run_training(request: GivenSettings, callbacks: Sequence[Callback], caller: 
       InputError: a setting, a file or the folder is unsuitable.
       DivergedError: training diverged on a device.
     """
-    with open_mirror(request.values["output_dir"], caller.warn) as mirror:
+    with open_mirror(request.values["output_dir"], caller.warn) as mirror, hand_over_results():
         if not mirror.url:
             return _open_and_train(request, mirror, callbacks, caller, clock)
         # A new run needs only to see that the folder is not empty.
@@ -157,10 +159,16 @@ def _open_and_train(
 ) -> TrainingEnd:
     """Complete and check the settings, start JAX, and train while the folder is locked."""
     settings = restore_device_count(request.take(Settings), request.present)
-    settings = complete_settings(settings, request.present, request.inherited, say=caller.say)
+    given = list_chosen_names(settings, request.present)
+    notes: list[str] = []
+    settings = complete_settings(
+        settings, request.present, request.inherited, say=caller.say, tell=notes.append, reads_data=False
+    )
     idle = unused_settings(settings, request.inherited)
     unmet = unmet_conditions(settings)
     with recorded_models(restore_saved_settings(settings, request.present - {*idle})) as settings:
+        for note in () if settings.resume else notes:  # a resumed run keeps its stored values
+            caller.say(note)
         for name in unmet:
             if not getattr(settings, name):  # the stored run, which takes precedence over a flag file, lacks it
                 remedy = f"--{name}={getattr(Settings, name)} continues the run as it began"
@@ -186,6 +194,8 @@ def _open_and_train(
                     "jax.distributed; give --coordinator_address=auto on every host"
                 )
             caller.interrupted()  # from now on, no process ends alone; they agree on a round
+        if not settings.resume:
+            settings = prefer_for_data(settings, given, caller.say)
         folder = RunFolder(settings, mirror, caller.warn, defers_code=True) if stores else None
         try:
             if folder and request.values["resume"] and not settings.resume:

@@ -18,6 +18,9 @@ from ddjax.types import Device, Learner, Problem, PyTree
 
 Devices = tuple[Device, ...]
 
+# Pooling to fewer features than this, by more than this factor, leaves a model too few to tell the classes apart.
+_AMPLE_WIDTH, _LARGEST_POOL = 32, 8
+
 
 class Head(NamedTuple):
     """Last layer on `d` pooled features: `outputs = features @ kernel + bias`, with `kernel [d, K]` and `bias [K]`.
@@ -113,11 +116,18 @@ class Heads:
       population: the given population, changed so that each last layer is trained on the pooled features.
 
     Raises:
-      InputError: a last layer is not a plain dense layer, or has as many inputs as outputs.
+      InputError: a last layer is not a plain dense layer, or has as many inputs as outputs, or one model has far
+        fewer features than another.
     """
 
     def __init__(self, population: Population, problem: Problem, algorithm: str):
-        self.width = min(feature_width(group.learner, problem, algorithm) for group in population.groups)
+        widths = [feature_width(group.learner, problem, algorithm) for group in population.groups]
+        self.width = min(widths)
+        if self.width < min(_AMPLE_WIDTH, max(widths) / _LARGEST_POOL):
+            raise InputError(
+                f"{algorithm} would pool {max(widths):,} features to the {self.width} of the narrowest model, which "
+                f"ruins the wide models; give that model a last hidden layer of at least {_AMPLE_WIDTH} units"
+            )
         self._access = [_HeadAccess(group.learner, problem, self.width, algorithm) for group in population.groups]
         self.has_bias = all(access.bias for access in self._access)
         groups = [group._replace(learner=a.learner) for group, a in zip(population.groups, self._access, strict=True)]

@@ -25,6 +25,7 @@ from ddjax.types import Activations, PyTree, StepInfo
 MIN_CLASS_FREQUENCY = 1e-3
 # That bound makes a missing class almost free, so devices can agree on one class for all inputs. A divergence whose
 # gradient vanishes for confident errors never corrects this. It gets this bound, as a multiple of `1 / K`.
+# With fewer than ten classes, it gets the bound for ten, because a higher one would hide a class that is really rare.
 _MIN_RELATIVE_FREQUENCY = 0.3
 _SMALLEST_TARGET = 1e-18
 
@@ -177,7 +178,7 @@ class DeviceObjective:
         frequencies = batch[3]
         least: Any = MIN_CLASS_FREQUENCY
         if distills and self.divergence not in (losses.kl, losses.cross_entropy):
-            least = jnp.where(self.distillation_weight > 0, _MIN_RELATIVE_FREQUENCY / len(frequencies), least)
+            least = jnp.where(self.distillation_weight > 0, _MIN_RELATIVE_FREQUENCY / max(len(frequencies), 10), least)
         shift = self.logit_adjustment * jnp.log(jnp.maximum(frequencies, least))
         return lambda out, y: self.compute_example_losses(out + shift, y)
 

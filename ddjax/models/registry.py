@@ -33,6 +33,7 @@ class ModelEntry(Entry):
       scales: whether the data are standardized for this model by default.
       activates: whether the model applies the `activation` that its constructor gets.
       bag_of_words: whether the model counts or averages tokens, so that long texts cost little and are not cut.
+      adam_rate: if the model learns too slowly with SGD, the learning rate with which it gets Adam by default; else 0.
     """
 
     check: Callable[[tuple[int, ...]], object] = tuple
@@ -43,6 +44,7 @@ class ModelEntry(Entry):
     activates: bool = True
     scales: bool = dataclasses.field(default=True, kw_only=True)
     bag_of_words: bool = dataclasses.field(default=False, kw_only=True)
+    adam_rate: float = dataclasses.field(default=0.0, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.arguments:

@@ -119,5 +119,5 @@ class CausalTransformer(Transformer):
         return jnp.tri(mask.shape[1], dtype=bool)  # padding follows all tokens
 
 
-MODELS.add(ModelEntry("embedding_bag", EmbeddingBag, tokens=True, activates=False, bag_of_words=True))
-MODELS.add(ModelEntry("transformer", Transformer, tokens=True, causal=CausalTransformer))
+MODELS.add(ModelEntry("embedding_bag", EmbeddingBag, tokens=True, activates=False, bag_of_words=True, adam_rate=0.03))
+MODELS.add(ModelEntry("transformer", Transformer, tokens=True, causal=CausalTransformer, adam_rate=0.003))

@@ -98,14 +98,19 @@ class ResultTable(NamedTuple):
 def find_title(runs: pd.DataFrame, algorithm: str) -> str:
     """Return the title that the `runs` of an algorithm have stored, or else that of its registry entry.
 
-    If all of them have one consensus rule of the user, the title names that rule.
+    If all of them have one consensus rule other than the paper's, or the mixer CHOCO, the title says so.
     """
     members = runs[runs["algorithm"] == algorithm]
     title = next(iter(members[TITLE].dropna() if TITLE in runs else ()), None) or algorithm_title(algorithm)
+    if {*members.get("mixing", ())} == {"choco"}:
+        title = f"{title} with CHOCO"
     rules = {*members.get("consensus", ())}
-    if len(rules) != 1 or rules <= {"", *CONSENSUS.own}:
+    if len(rules) != 1 or rules <= {"", "gradient"}:
         return title
-    rule = find_rule_title(members, rules.pop())
+    (rule,) = rules
+    if rule in CONSENSUS.own:
+        return f"{title} by {rule}"
+    rule = find_rule_title(members, rule)
     return rule if algorithm == "distillation" else f"{title}, {rule}"
 
 

@@ -459,7 +459,8 @@ def _compute_standard_scores(measures: Measures, problem: Problem) -> dict[str, 
         y = sharding.to_host(problem.y_test)
         scores["r2"] = _r2_score(score, y, np.zeros(len(y), int), 1)
     else:
-        scores["balanced_accuracy"] = np.asarray(measures.balanced_score, np.float64)
+        balanced_score = np.asarray(measures.balanced_score, np.float64)
+        scores["balanced_accuracy"] = np.minimum(balanced_score, 1)  # the rounded weights can add up to more
     if measures.extra_score is not None:
         scores[f"{infer_task(problem.y_test).metric}_extra"] = np.asarray(measures.extra_score, np.float64)
     if measures.private_score is None or problem.private_test is None:

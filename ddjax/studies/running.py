@@ -94,8 +94,8 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     sweep = request.take(plan.SweepSettings)
     grids = [grid._replace(lists=read_rules(grid.lists)) for grid in request.grids]
     check_distinct([shared, *(grid.lists for grid in grids)])
-    with pin_presets(request.presets):
-        runs = plan.plan_runs(shared, common, sweep, optional, warn=warn, grids=grids)
+    with pin_presets(request.presets):  # a study measures algorithms as they are stated, without what they prefer
+        runs = plan.plan_runs(shared, common, sweep, optional, warn=warn, grids=grids, prefers=False)
     if len({*map(str, of_datasets.values())}) > 1:
         runs = plan.make_runs((_apply_defaults(run, of_datasets, lists), run.grid) for run in runs)
     for run in runs:

@@ -101,13 +101,18 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
 
 
 def plan_from_command_line(
-    command_line: GivenSettings, settings: SweepSettings, warn: Callable[[str], None]
+    command_line: GivenSettings,
+    settings: SweepSettings,
+    warn: Callable[[str], None],
+    say: Callable[[str], None] = lambda text: None,
 ) -> list[SweepRun]:
-    """Expand a command line into the runs of a sweep; `warn` is as in `plan.plan_runs`."""
+    """Expand a command line into the runs of a sweep; `warn` and `say` are as in `plan.plan_runs`."""
     common = {name: command_line.values[name] for name in WHOLE if name not in LISTED}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     with pin_presets(command_line.presets):
-        return plan.plan_runs(lists, common, settings, command_line.inherited, warn=warn, grids=command_line.grids)
+        return plan.plan_runs(
+            lists, common, settings, command_line.inherited, warn=warn, grids=command_line.grids, say=say
+        )
 
 
 class _Planner:
@@ -120,17 +125,15 @@ class _Planner:
     def __init__(self, settings: SweepSettings):
         folders = [_find_first_folder(settings, [])] if settings.output_dir else sorted(Path("runs").glob("sweep-*"))
         self.plans = {folder: read_plan(folder) for folder in folders}
-        self._last: tuple[GivenSettings, list[SweepRun], list[str]] | None = None
+        self._last: tuple[GivenSettings, list[SweepRun], list[str], list[str]] | None = None
 
-    def _plan(self, request: GivenSettings) -> tuple[list[SweepRun], list[str]]:
-        """Return the runs of a request, and the warnings about them."""
+    def _plan(self, request: GivenSettings) -> tuple[list[SweepRun], list[str], list[str]]:
+        """Return the runs of a request, and the warnings and the notes about them."""
         if not (self._last and self._last[0] is request):
             warnings: list[str] = []
-            self._last = (
-                request,
-                plan_from_command_line(request, request.take(SweepSettings), warnings.append),
-                warnings,
-            )
+            notes: list[str] = []
+            runs = plan_from_command_line(request, request.take(SweepSettings), warnings.append, notes.append)
+            self._last = request, runs, warnings, notes
         return self._last[1:]
 
     def _locate(self, request: GivenSettings) -> tuple[SweepSettings, list[SweepRun]]:
@@ -138,7 +141,7 @@ class _Planner:
         from ddjax.sweeps.selection import plan_trials  # slow to import
 
         settings = request.take(SweepSettings)
-        runs, _ = self._plan(request)
+        runs = self._plan(request)[0]
         first_runs = plan_trials(runs, settings) if settings.select else runs
         if settings.output_dir or _find_first_folder(settings, runs).exists():
             return settings, first_runs
@@ -158,7 +161,9 @@ class _Planner:
 
     def plan_runs(self, request: GivenSettings, reporter: Reporter) -> tuple[SweepSettings, list[SweepRun]]:
         """Return the settings of the sweep and its runs."""
-        runs, warnings = self._plan(request)
+        runs, warnings, notes = self._plan(request)
+        for note in dict.fromkeys(notes):
+            reporter.say(note)
         for warning in warnings:
             reporter.warn(warning)
         settings = request.take(SweepSettings)

@@ -1,6 +1,7 @@
 """Runs of a sweep: for each grid, the Cartesian product of its lists of settings, without excluded combinations."""
 
 import dataclasses
+import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -175,6 +176,8 @@ def plan_runs(
     *,
     warn: Callable[[str], None] = warn_user,
     grids: Sequence[Grid] = (),
+    prefers: bool = True,
+    say: Callable[[str], None] = lambda text: None,
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
@@ -189,6 +192,8 @@ def plan_runs(
       inherited: settings from a flag file, which are accepted even if no run uses them.
       warn: function that is told which algorithms cannot apply a condition.
       grids: parts of the sweep, each of which overrides `lists`.
+      prefers: whether settings that were left alone get the values that each algorithm prefers.
+      say: function that is told these values, once for each run.
 
     Raises:
       InputError: a value in `lists`, `--zip` or `--exclude` is invalid, all runs are excluded or left out, or a
@@ -198,7 +203,8 @@ def plan_runs(
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
     grids = grids or [Grid({})]
     exclusions = _parse_exclusions(sweep.exclude, [texts, *(grid.lists for grid in grids)])
-    combinations = _expand_grids(grids, texts, seeds, common, sweep.zip, inherited)
+    complete = functools.partial(complete_settings, prefers=prefers, tell=say, checks_formulas=False)
+    combinations = _expand_grids(grids, texts, seeds, common, sweep.zip, inherited, complete)
     candidates, applicable, unmet, matched = _apply_exclusions(combinations, exclusions)
     _check_exclusions_match(exclusions, matched, texts, grids)
     if not candidates:
@@ -282,6 +288,7 @@ def _expand_grids(
     common: Mapping[str, Any],
     zips: Sequence[str],
     inherited: Collection[str],
+    complete: Callable[..., Settings],
 ) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
     """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
     tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
@@ -305,7 +312,7 @@ def _expand_grids(
                 values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 written = Settings(**common, **values)
                 with share_results(tasks):
-                    settings = complete_settings(written, values, values, checks_formulas=False)
+                    settings = complete(written, values, values)
                 if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
                     settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
                     settings = drop_unused_settings(settings, values)  # such as `delta`

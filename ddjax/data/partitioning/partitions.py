@@ -87,6 +87,15 @@ def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Gener
     return [rows[n::devices] for n in range(devices)]
 
 
+def order_classes(sizes: np.ndarray) -> np.ndarray:
+    """Order classes by their `sizes`: first the rare ones, then the others from the largest down.
+
+    Sizes are rounded to halves, quarters and so on of the largest, and an eighth is rare. Equal ones keep their order.
+    """
+    halvings = np.rint(np.log2(sizes.max() / sizes))
+    return np.lexsort((halvings, halvings < 3))
+
+
 def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float) -> Parts:
     """Divide each class among devices in shares drawn from Dirichlet(alpha), which gives label and quantity skew.
 
@@ -94,10 +103,14 @@ def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Ge
     holds the mean number of examples gets no examples of the remaining classes; Flower calls this `self_balancing`.
     These libraries redraw the shares until all devices have enough examples. Here, an empty device instead takes one
     example from the device that has the most.
+
+    These libraries take the classes in the order of their labels, so that full devices miss a rare class if its label
+    comes last. Here, `order_classes` decides, which gives their order for balanced data and for the Adult dataset.
     """
     chosen = rng.permutation(len(labels))[:total]
     parts: Parts = [chosen[:0]] * devices
-    for c in np.unique(labels[chosen]):
+    classes, sizes = np.unique(labels[chosen], return_counts=True)
+    for c in classes[order_classes(sizes)]:
         rows = chosen[labels[chosen] == c]
         has_room = [len(part) < total / devices for part in parts]
         shares = np.where(has_room, rng.dirichlet(np.full(devices, alpha)), 0.0)

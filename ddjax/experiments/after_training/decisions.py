@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding
@@ -13,30 +14,50 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, mean_and_worst
 from ddjax.experiments.options.measurements import MEASUREMENTS, Measurement
+from ddjax.learning.prediction import GroupModels, find_models, predict_groups
 from ddjax.simulation import Evaluation
 from ddjax.simulation.blocks import Predict, divide_devices, map_examples
 from ddjax.types import Algorithm, Problem
 
-# `(y [M], predicted classes [M], soft decisions for the last class [M], number of classes) → score` of one device.
-Score = Callable[[np.ndarray, np.ndarray, np.ndarray, int], float]
+# `(y [M], one value per example [M], number of classes) → score` of one device.
+Score = Callable[[np.ndarray, np.ndarray, int], float]
+# The values `[N, T]` of all devices on the shared test set, and those `[P]` of the local test examples, if any.
+Values = tuple[jax.Array, jax.Array | None]
 
 _BESIDE = {"data", "loss", "messages", "models", "steps"}
 
 
-@tracing_for("evaluation")
-def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> tuple[tuple[jax.Array, jax.Array], Any]:
-    """Return the class that each device predicts for each test example, and its probability for the last class.
+class _LogitModels(GroupModels):
+    """Models that predict their logits."""
 
-    The result is two pairs `(classes, probabilities)`. The first holds `[N, T]` arrays for the shared test set. The
-    second holds `[P]` arrays for all local test examples, each predicted by its owner; `None` without local test sets.
-    """
-    devices = problem.private_counts.shape[0]
-    blocks = divide_devices(partial(algorithm.predict, state), devices, problem.x_test)
+    def predict(self, x: Any) -> jax.Array:
+        return self.outputs(x)
+
+
+@tracing_for("evaluation")
+def _predict_classes(algorithm: Algorithm, state: Any, problem: Problem) -> Values:
+    """Return the class that each device predicts for each test example."""
+    return _map_test_examples(partial(algorithm.predict, state), lambda s: s.argmax(-1), problem)
+
+
+@tracing_for("evaluation")
+def _predict_log_odds(algorithm: Algorithm, state: Any, problem: Problem) -> Values:
+    """Return the log-odds of the second class, which still differ where probabilities are rounded to 0 or 1."""
+    predict = partial(algorithm.predict, state)
+    models = find_models(predict)
+    if models is None:
+        return _map_test_examples(predict, lambda s: jnp.nan_to_num(jnp.log(s[..., 1]) - jnp.log(s[..., 0])), problem)
+    logits = partial(predict_groups, [_LogitModels(*group) for group in models])
+    return _map_test_examples(logits, lambda out: out[..., 1] - out[..., 0], problem)
+
+
+def _map_test_examples(predict: Predict, reduce: Callable[[jax.Array], jax.Array], problem: Problem) -> Values:
+    """Reduce each prediction `[K]` to one value; a local test example is predicted by its owner."""
+    blocks = divide_devices(predict, problem.private_counts.shape[0], problem.x_test)
     block = blocks.choose_example_block(problem.x_test)
 
-    def decide(predict: Predict, x: jax.Array) -> tuple[jax.Array, jax.Array]:
-        s = predict(x)
-        return s.argmax(-1), s[..., -1]
+    def decide(predict: Predict, x: jax.Array) -> jax.Array:
+        return reduce(predict(x))
 
     common = blocks.map(lambda predict: map_examples(partial(decide, predict), block, problem.x_test))
     if problem.private_test is None:
@@ -50,34 +71,39 @@ def confusion_counts(y: np.ndarray, decided: np.ndarray, classes: int) -> np.nda
     return np.bincount(y * classes + decided, minlength=classes**2).reshape(classes, classes)
 
 
-def f1_macro(y: np.ndarray, decided: np.ndarray, soft: np.ndarray, classes: int) -> float:
+def f1_macro(y: np.ndarray, decided: np.ndarray, classes: int) -> float:
     """Average the F1 scores of the classes that occur in `y` or in the predictions, like scikit-learn's `f1_score`."""
     counts = confusion_counts(y, decided, classes)
     sizes = counts.sum(0) + counts.sum(1)
     return float(np.mean(2 * counts.diagonal()[sizes > 0] / sizes[sizes > 0]))
 
 
-def roc_auc(y: np.ndarray, decided: np.ndarray, soft: np.ndarray, classes: int) -> float:
+def roc_auc(y: np.ndarray, log_odds: np.ndarray, classes: int) -> float:
     """Compute the area under the ROC curve; NaN if the examples have only one class."""
     from sklearn.metrics import roc_auc_score  # slow to import
 
-    return float(roc_auc_score(y, soft)) if y.any() and not y.all() else np.nan
+    return float(roc_auc_score(y, log_odds)) if y.any() and not y.all() else np.nan
 
 
-def _score_devices(name: str, score: Score, run: Experiment, state: Any, last: Evaluation) -> dict[str, np.ndarray]:
+def _score_devices(
+    name: str,
+    score: Score,
+    predict: Callable[..., Values],
+    run: Experiment,
+    state: Any,
+    last: Evaluation,
+) -> dict[str, np.ndarray]:
     """Score all devices on the test set and, if they have them, on their local test sets."""
-    (decided, soft), private = jax.tree.map(np.asarray, run.simulation.apply(_predict_classes, state))
+    common, private = jax.tree.map(np.asarray, run.simulation.apply(predict, state))
     y = sharding.to_host(run.problem.y_test)
     classes = run.facts["outputs"]
     devices = range(len(last.score))
-    scores = {name: [score(y, decided[n], soft[n], classes) for n in devices]}
-    if private and run.problem.private_test:
+    scores = {name: [score(y, common[n], classes) for n in devices]}
+    if private is not None and run.problem.private_test:
         _, y, holders = map(sharding.to_host, run.problem.private_test)
         order = np.argsort(holders, kind="stable")
         parts = np.split(order, np.searchsorted(holders[order], devices[1:]))
-        scores[f"{name}_private"] = [
-            score(y[rows], private[0][rows], private[1][rows], classes) if len(rows) else np.nan for rows in parts
-        ]
+        scores[f"{name}_private"] = [score(y[rows], private[rows], classes) if len(rows) else np.nan for rows in parts]
     return {name: np.where(np.isnan(last.score), np.nan, values) for name, values in scores.items()}
 
 
@@ -117,11 +143,11 @@ def _check_task(name: str, run: Experiment) -> None:
         )
 
 
-for _name, _function in {"f1_macro": f1_macro, "roc_auc": roc_auc}.items():
+for _name, _function, _predict in (("f1_macro", f1_macro, _predict_classes), ("roc_auc", roc_auc, _predict_log_odds)):
     MEASUREMENTS.add(
         Measurement(
             _name,
-            partial(_score_devices, _name, _function),
+            partial(_score_devices, _name, _function, _predict),
             columns=partial(_result_columns, _name),
             by_device=partial(_device_columns, _name),
             lines=partial(_summary_lines, _name),
@@ -136,7 +162,7 @@ def _mean_confusion_matrix(run: Experiment, state: Any, last: Evaluation) -> np.
 
     The array is `[K, K]`; a row is NaN if the test set lacks the class.
     """
-    (decided, _), _ = run.simulation.apply(_predict_classes, state)
+    decided, _ = run.simulation.apply(_predict_classes, state)
     y = sharding.to_host(run.problem.y_test)
     classes = run.facts["outputs"]
     counts = sum(confusion_counts(y, row, classes) for row in np.asarray(decided)[~np.isnan(last.score)])

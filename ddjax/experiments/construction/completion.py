@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Callable, Collection
 
+from ddjax.experiments.construction.preferences import prefer_for_components, prefer_for_data
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
 from ddjax.experiments.options.device_counts import apply_formulas, describe_formula, find_common_size, list_formulas
 from ddjax.experiments.options.distillation_weight import apply_default_weight
@@ -17,7 +18,9 @@ def complete_settings(
     optional: Collection[str] = (),
     *,
     say: Callable[[str], None] = lambda text: None,
-    keeps_weight: bool = False,
+    tell: Callable[[str], None] = lambda text: None,
+    prefers: bool = True,
+    reads_data: bool = True,
     checks_formulas: bool = True,
 ) -> Settings:
     """Make explicit every value that depends on which settings the user gave.
@@ -29,7 +32,9 @@ def complete_settings(
       present: names of the given settings, including those whose values equal their defaults.
       optional: names of the settings that are reset, and not refused, if the run does not use them.
       say: function that is told what formulas give, and what `recommended` has set.
-      keeps_weight: whether the default distillation weight stays a constant, as it does in a `Settings` object.
+      tell: function that is told which values the algorithm prefers.
+      prefers: whether settings that were left alone get the values that the algorithm prefers.
+      reads_data: whether to apply `prefer_for_data` now, which may load the dataset and start JAX.
       checks_formulas: whether to refuse invalid values of formulas now; a sweep first applies its exclusions.
 
     Raises:
@@ -46,7 +51,16 @@ def complete_settings(
     if settings.recommended:
         values = ", ".join(f"--{name}={value}" for name, value in list_recommended(settings, present).items())
         say(f"--recommended sets {values or 'nothing'} for {settings.algorithm}")
-        settings = apply_recommended(settings, present)
-    if not keeps_weight:
-        settings = apply_default_weight(settings, present)
+    given = list_chosen_names(settings, present)
+    settings = apply_recommended(settings, present)
+    if prefers:
+        settings = prefer_for_components(settings, given, tell)
+    settings = apply_default_weight(settings, present)
+    if prefers and reads_data:
+        settings = prefer_for_data(settings, given, tell)
     return drop_unused_settings(settings, optional)
+
+
+def list_chosen_names(settings: Settings, present: Collection[str]) -> set[str]:
+    """Return the settings that no default may change: those `present`, and those that `recommended` sets."""
+    return {*present, *list_recommended(settings, present)}

@@ -4,7 +4,6 @@ import contextlib
 import dataclasses
 import functools
 import secrets
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
@@ -15,7 +14,7 @@ from ddjax import data
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding, strategies
 from ddjax.backend.eager import abstract_key
-from ddjax.backend.memo import is_sharing
+from ddjax.backend.memo import end_handover, hand_over_results, is_sharing
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
 from ddjax.data.preprocessing.pretrained import list_encoders
@@ -54,13 +53,12 @@ from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.experiments.construction.traces import CodeTracer, list_batch_sizes
 from ddjax.experiments.options import resolution
-from ddjax.experiments.options.distillation_weight import misses_default_limit
 from ddjax.experiments.options.fields import builtin_fields, stored_name
 from ddjax.experiments.options.measurements import enabled_measurements
 from ddjax.experiments.options.objects import bind_components
 from ddjax.experiments.options.parameters import replace_settings
 from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, list_given_names
+from ddjax.experiments.options.settings import ObjectiveSettings, Settings, knows_given_names, list_given_names
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.private_steps import count_private_steps
@@ -201,7 +199,8 @@ def build(
     """Build an experiment. No results are written, even if `output_dir` is set.
 
     Args:
-      settings: settings of the experiment.
+      settings: settings of the experiment. A copy, as from `dataclasses.replace`, does not know which values were
+        given, so it gets no defaults that depend on the algorithm; give changes as `keywords` instead.
       mesh: mesh on which to run; all accelerators if `None`. A run uses at most one CPU device per simulated device,
         and fewer if a server samples only a few small models and `host_devices` is not set.
       like: simulation whose compiled programs are reused if this experiment would compile the same ones. This is
@@ -217,26 +216,24 @@ def build(
       >>> [evaluation.round for evaluation in build(settings).run()]
       [0, 5, 10]
     """
-    # A `Settings` object may be a copy, which cannot tell a given weight from the default, so its weight stays.
-    keeps_weight = settings is not None
+    is_object = settings is not None
+    is_copy = settings is not None and not knows_given_names(settings)
     if settings is None:
         settings = Settings(**keywords)
     present, inherited = list_given_names(settings)
-    if keeps_weight and keywords:
+    if is_copy:  # a given float is another object than its default, even if they are equal
+        weight = "distillation_weight", "polyak_limit"
+        present |= {name for name in weight if getattr(settings, name) is not getattr(Settings, name)}
+    if is_object and keywords:
         settings = replace_settings(settings, keywords)
         changed, from_file = list_given_names(settings)
         present |= changed | {stored_name(name) for name, value in keywords.items() if value is not None}
         inherited |= from_file
     settings.check()
-    settings = complete_settings(settings, present, inherited, keeps_weight=keeps_weight)
-    if keeps_weight and misses_default_limit(settings):
-        warnings.warn(
-            "with a Settings object, the default distillation weight stays constant, and can overshoot; give "
-            "polyak_limit=1 for the default of ddjax.train, or give a distillation_weight",
-            stacklevel=2,
-        )
-    experiment = build_experiment(settings, mesh, like, entering, tuning_options=tuning_options)
-    return experiment if keeps_weight or "seed" in present else experiment.with_secret_noise()
+    with hand_over_results():
+        settings = complete_settings(settings, present, inherited, prefers=not is_copy)
+        experiment = build_experiment(settings, mesh, like, entering, tuning_options=tuning_options)
+    return experiment if is_object or "seed" in present else experiment.with_secret_noise()
 
 
 def build_experiment(
@@ -285,6 +282,7 @@ def _build_resolved(
     entering("data")
     problem, facts = inputs.prepare_inputs(settings, topology, mesh.size, resolved)
     training_inputs = find_training_inputs(problem, settings)
+    end_handover()
     host.release_freed_memory()
     _record_pretrained_models(settings, facts)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.consensus.rule import find_rule
-from ddjax.backend.memo import compute_once
+from ddjax.backend.memo import compute_ahead
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import build_run_topology
 from ddjax.experiments.construction.inputs import load_device_dataset
@@ -83,7 +83,7 @@ def _count_classes(settings: Settings) -> int:
         return dataset.outputs if dataset.has_labels else 0
 
     key = _count_classes, settings.dataset, settings.task, settings.target_column, bool(settings.loss_function)
-    return compute_once(key, count)
+    return compute_ahead(key, count)
 
 
 def apply_recommended(settings: Settings, present: Collection[str] | None = None) -> Settings:

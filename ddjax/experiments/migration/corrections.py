@@ -697,4 +697,19 @@ _CORRECTIONS = (
         changes_bytes=True,
     ),
     Correction(13, "distributing the reference set took no simulated time and no energy", _times_reference_set),
+    Correction(
+        13,
+        "in distillation, --logit_adjustment treated rare classes as far more frequent than they were",
+        lambda run: _may_collapse(run) and len(run.data.get("classes") or ()) < 10,
+    ),
+    Correction(
+        13,
+        "if its models are very confident, the ROC AUC was too low, because probabilities were rounded to 1",
+        lambda run: "roc_auc" in run["metrics"].split("+"),
+    ),
+    Correction(
+        13,
+        "if one class is rare, class_shares left too many devices without it",
+        lambda run: run["partition"] == "class_shares" and len(run.data.get("classes") or ()) == 2,
+    ),
 )

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
+from ddjax.experiments.construction.preferences import PRESET as PREFERENCES
 from ddjax.experiments.options.distillation_weight import LIMIT_PRESET
 from ddjax.experiments.options.distillation_weight import PRESET as WEIGHT_PRESET
 from ddjax.experiments.options.request import GivenSettings
@@ -46,6 +47,7 @@ def restore_presets(
     if plans and not try_continuing(request):  # which also adds the recommended values to `current`
         if any("presets" not in plan for plan in plans):
             candidates += _list_earlier_presets()
+        candidates += [{PREFERENCES: False} | presets for presets in candidates]  # until 0.12.0, there were none
         candidates += [{LIMIT_PRESET: 0.0} | presets for presets in candidates]  # until 0.4.0, there was no limit
         # Until commit 294d11f4, this default did not depend on `--augment`, so no sweep recorded it.
         candidates += [{WEIGHT_PRESET: Settings.distillation_weight} | presets for presets in candidates]

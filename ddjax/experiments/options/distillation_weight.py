@@ -56,13 +56,6 @@ def is_own_distillation(algorithm: str) -> bool:
     return not _is_builtin(entry) and (entry.offers == "soft_decisions" or "distillation_weight" in entry.names)
 
 
-def misses_default_limit(settings: Settings) -> bool:
-    """Return whether `apply_default_weight` would give a limit to settings that were made without a weight."""
-    names = "distillation_weight", "polyak_limit"
-    present = [name for name in names if getattr(settings, name) is not getattr(Settings, name)]
-    return apply_default_weight(settings, present).polyak_limit != settings.polyak_limit
-
-
 def describe_default_weight(settings: Settings, present: Collection[str]) -> str:
     """Return a note if a run has the weight that `apply_default_weight` gives it, and otherwise an empty text."""
     is_default = "distillation_weight" not in present and settings.distillation_weight == _WEIGHT_WITH_AUGMENTATION

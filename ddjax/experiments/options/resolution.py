@@ -274,6 +274,12 @@ def needs_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
     return bool(learns_from_reference(entry) or described or settings.audit)
 
 
+def may_read_reference(entry: AlgorithmEntry, settings: Settings) -> bool:
+    """Return whether a run needs a reference set, or has a user's algorithm that may read it without saying so."""
+    is_known = _is_transparent(entry) or "variant" in entry.traits
+    return needs_reference(entry, settings) or not is_known
+
+
 def describe_replaced_zeros(settings: Settings, present: Collection[str]) -> Iterator[str]:
     """Yield a warning for each setting that the user gave (`present`) as 0 but for which the run uses another value."""
     entry, effective, used = resolve_settings(settings)

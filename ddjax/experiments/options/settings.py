@@ -1360,6 +1360,11 @@ def list_derived_fields(settings: type) -> frozenset[str]:
     return frozenset(field.name for field in dataclasses.fields(settings) if not field.metadata) - {"added"}
 
 
+def knows_given_names(settings: Settings) -> bool:
+    """Return whether settings can tell a given value from an equal default, which a copy cannot."""
+    return bool(settings._present)
+
+
 def list_given_names(settings: Settings) -> tuple[frozenset[str], frozenset[str]]:
     """Return the names that the constructor got, and those of them that came only from a flag file.
 
