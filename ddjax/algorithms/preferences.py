@@ -1,11 +1,12 @@
-"""Defaults that several algorithms prefer to the usual ones; docs/results.md has the measurements behind them."""
+"""Defaults that several algorithms prefer to the usual ones."""
 
 from typing import Any
 
 from ddjax.algorithms.registry import DataSize, Preference
 
 _SHORTEST_RUN = 100  # rounds; a shorter run is a trial, which should be quick
-_FEWEST_DRAWS, _FEWEST_DRAWS_IN_REGRESSION = 16, 48
+FEWEST_DRAWS = 16  # of each reference example in a run
+_FEWEST_DRAWS_IN_REGRESSION = 48
 _LARGEST_BATCH = 1024
 
 ONE_EPOCH = Preference(1, "a single local step would not outweigh an epoch on the reference examples")
@@ -17,15 +18,17 @@ def prefer_several_steps(twin: str) -> Preference:
 
 
 def _choose_weight(settings: Any, data: DataSize) -> float | None:
-    is_squared = settings.divergence == "squared_euclidean"
-    return settings.distillation_weight * data.classes**2 / 100 if is_squared and data.classes > 10 else None
+    # Without the limit, as with Adam, the larger weight costs accuracy.
+    if settings.divergence != "squared_euclidean" or data.classes <= 10 or not settings.polyak_limit:
+        return None
+    return settings.distillation_weight * data.classes**2 / 100
 
 
 def _choose_reference_batch(settings: Any, data: DataSize) -> int | None:
     has_stored_targets = settings.consensus in ("gradient", "tracking")
     if not has_stored_targets or settings.rounds < _SHORTEST_RUN:
         return None
-    needed = data.reference * (_FEWEST_DRAWS if data.classes else _FEWEST_DRAWS_IN_REGRESSION)
+    needed = data.reference * (FEWEST_DRAWS if data.classes else _FEWEST_DRAWS_IN_REGRESSION)
     size = settings.reference_batch_size
     while settings.rounds * size < needed and size < min(data.reference, _LARGEST_BATCH):
         size *= 2

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 
 from ddjax.algorithms.consensus.rule import find_rule
+from ddjax.algorithms.preferences import FEWEST_DRAWS
 from ddjax.learning.projection import is_linear_in_parameters
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.compression import (
@@ -20,7 +21,6 @@ from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 from ddjax.types import Mixer
 
-_MIN_DRAWS = 20
 MANY_CLASSES = 50
 
 
@@ -65,7 +65,7 @@ def warn_of_rare_draws(run: Any) -> str:
     size = len(run.problem.reference)
     batch_size = settings.reference_batch_size or size
     draws = settings.rounds * batch_size / size
-    if batch_size >= size or not 0 < draws < _MIN_DRAWS:
+    if batch_size >= size or not 0 < draws < FEWEST_DRAWS:
         return ""
     if trace := run.algorithm.extras.get("_rule_outline"):
         outline = trace(run.problem)
@@ -79,7 +79,7 @@ def warn_of_rare_draws(run: Any) -> str:
         else:
             remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
     return (
-        f"{settings.algorithm} draws each reference example fewer than {_MIN_DRAWS} times, so its distillation targets "
+        f"{settings.algorithm} draws each reference example fewer than {FEWEST_DRAWS} times, so its distillation targets "
         f"lag far behind; {remedy}"
     )
 

@@ -159,7 +159,7 @@ def _open_and_train(
 ) -> TrainingEnd:
     """Complete and check the settings, start JAX, and train while the folder is locked."""
     settings = restore_device_count(request.take(Settings), request.present)
-    given = list_chosen_names(settings, request.present)
+    chosen_names = list_chosen_names(settings, request.present)
     notes: list[str] = []
     settings = complete_settings(
         settings, request.present, request.inherited, say=caller.say, tell=notes.append, reads_data=False
@@ -195,7 +195,7 @@ def _open_and_train(
                 )
             caller.interrupted()  # from now on, no process ends alone; they agree on a round
         if not settings.resume:
-            settings = prefer_for_data(settings, given, caller.say)
+            settings = prefer_for_data(settings, chosen_names, caller.say)
         folder = RunFolder(settings, mirror, caller.warn, defers_code=True) if stores else None
         try:
             if folder and request.values["resume"] and not settings.resume:

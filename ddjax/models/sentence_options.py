@@ -39,8 +39,8 @@ def read_pooling(name: str, files: ModelFiles) -> tuple[str, bool]:
         if kind == "Pooling":
             config = files.read_json(f"{module['path']}/config.json", {})
             modes = [_POOLING.get(key, key) for key, value in config.items() if "mode_" in key and value]
-            modes = config.get("pooling_mode") or modes or "mean"
-            pooling = modes if isinstance(modes, str) else "+".join(modes)
+            stated = config.get("pooling_mode") or modes or "mean"
+            pooling = stated if isinstance(stated, str) else "+".join(stated)
         is_normalized |= kind == "Normalize"
         if kind not in ("Transformer", "Pooling", "Normalize") or pooling not in _POOLING.values():
             raise InputError(
@@ -99,9 +99,9 @@ def _refuse_early_files(name: str, files: ModelFiles) -> None:
             raise InputError(f"model {name!r} has its options in {file}; in a copy, rename that to {TRANSFORMER_FILE}")
 
 
-def _check_options(name: str, config: Mapping[str, Any], known: set[str], accepted: Mapping[str, Any]) -> None:
+def _check_options(name: str, config: Mapping[str, Any], applied: set[str], accepted: Mapping[str, Any]) -> None:
     for option, value in config.items():
-        if value and option not in known and value != accepted.get(option):
+        if value and option not in applied and value != accepted.get(option):
             raise _make_refusal(name, f"the option {option}={value!r:.80}")
 
 

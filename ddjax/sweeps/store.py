@@ -118,9 +118,9 @@ class Store:
         self._code = StoredCode(plan, cells)
         self._planned = {run.name for run in fresh} if self._has_damaged_plan else {*saved}
         saved = adopt_planned_values(self._code.translate(saved), cells)
-        kept = migration.keep_defaults(cells, saved, plan)
-        fresh = [new if run is planned else run for planned, run, new in zip(cells, kept, fresh, strict=True)]
-        cells = kept
+        with_defaults = migration.keep_defaults(cells, saved, plan)
+        fresh = [new if run is planned else run for planned, run, new in zip(cells, with_defaults, fresh, strict=True)]
+        cells = with_defaults
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}
         renamed = [run._replace(name=names.get(run.name, new.name)) for run, new in zip(cells, fresh, strict=True)]

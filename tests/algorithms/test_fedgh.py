@@ -35,4 +35,4 @@ def test_fedgh_is_the_loop():
                 means
             ) / len(means)
     same(models(state, pooled=True), [Model(model.body, head) for model in current])
-    assert counted(algorithm, state) == [0, 20 * len(means), DEVICES * 4 * head.size]
+    assert counted(algorithm, state) == [0, 16 * len(means) + DEVICES, DEVICES * 4 * head.size]

@@ -48,7 +48,7 @@ def test_fedproto_is_the_loop_and_predicts_the_nearest_prototype():
     distances = [[np.square(model.features(x) - prototypes[k]).sum(1) for k in range(CLASSES)] for model in current]
     close(algorithm.predict(state, PROBLEM.x_test), softmax(-np.swapaxes(distances, 1, 2)), 1e-4)
     assert sum(map(len, messages)) < DEVICES * CLASSES
-    assert counted(algorithm, states[-2]) == [0, 20 * sum(map(len, messages)), 20 * DEVICES * received]
+    assert counted(algorithm, states[-2]) == [0, 16 * sum(map(len, messages)) + DEVICES, DEVICES * (16 * received + 1)]
 
 
 def test_fedtgp_is_the_loop():

@@ -202,7 +202,8 @@ def untraced(monkeypatch):
     """Experiments are built without tracing their programs."""
 
     def simulation(make, problem, mesh, hyperparameters, timing, **_):
-        return SimpleNamespace(problem=problem, mesh=mesh, message_bytes=make(hyperparameters).message_bytes(problem))
+        sizes = make(hyperparameters).message_bytes(problem)
+        return SimpleNamespace(problem=problem, mesh=mesh, message_bytes=sizes, reads_reference=lambda: True)
 
     monkeypatch.setattr("ddjax.experiments.construction.experiment.Simulation", simulation)
 

@@ -402,7 +402,7 @@ def test_a_sweep_keeps_its_gaps_its_warnings_and_its_colours(tmp_path):
     assert re.match(r"Distillation \(1 run\): weak setting", ddjax.report(tmp_path).note)
     assert "raise --rounds" in ddjax.report(tmp_path).note
     assert ddjax.plot(tmp_path).caption.endswith(
-        "Distillation (1 run): distillation draws each reference example fewer than 20 times, so its distillation "
+        "Distillation (1 run): distillation draws each reference example fewer than 16 times, so its distillation "
         "targets lag far behind."
     )
     whole, part = (curves(ddjax.plot(table)) for table in (results, results.query("algorithm == 'local_dsgd'")))

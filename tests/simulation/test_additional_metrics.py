@@ -61,10 +61,10 @@ def test_scores_of_decisions():
     """Class 3 occurs only among the decisions, and class 4 nowhere."""
     rng = np.random.default_rng(0)
     y, decided, soft = rng.choice(3, size=200), rng.choice(4, size=200), rng.random(200).round(1)
-    assert f1_macro(y, decided, soft, 5) == pytest.approx(metrics.f1_score(y, decided, average="macro"))
+    assert f1_macro(y, decided, 5) == pytest.approx(metrics.f1_score(y, decided, average="macro"))
     np.testing.assert_array_equal(confusion_counts(y, decided, 4), metrics.confusion_matrix(y, decided))
-    assert roc_auc(y > 0, decided, soft, 2) == metrics.roc_auc_score(y > 0, soft)
-    assert np.isnan(roc_auc(np.zeros(3, int), decided[:3], soft[:3], 2))
+    assert roc_auc(y > 0, soft, 2) == metrics.roc_auc_score(y > 0, soft)
+    assert np.isnan(roc_auc(np.zeros(3, int), soft[:3], 2))
 
 
 @pytest.mark.parametrize(

@@ -54,10 +54,10 @@ class Audience(NamedTuple):
     branch: Scope = ()
     mask: int | None = None
 
-    def includes(self, other: "Audience") -> bool:
+    def includes(self, audience: "Audience") -> bool:
         """Return whether these devices are certain to take part whenever those of the other audience do."""
-        has_same_rounds = other.branch[: len(self.branch)] == self.branch
-        return has_same_rounds and self.mask in (None, other.mask)
+        has_same_rounds = audience.branch[: len(self.branch)] == self.branch
+        return has_same_rounds and self.mask in (None, audience.mask)
 
 
 class Mark(NamedTuple):
@@ -218,13 +218,13 @@ class Graph:
         """
         owners, culprits = self._find_owners()
         for mark in (*self.roles["needed"], *self.roles["kept"]):
-            found = owners.get(mark.array)
-            if isinstance(found, Owners) and found.is_foreign(mark.first, _count_rows(mark.array)):
+            origin = owners.get(mark.array)
+            if isinstance(origin, Owners) and origin.is_foreign(mark.first, _count_rows(mark.array)):
                 text = f"this gives a device the values of others without a message; use {operations}"
                 raise _blame(culprits.get(mark.array, mark.equation), text)
         for mark in self.roles["served"]:
-            found = owners.get(mark.array)
-            if isinstance(found, Owners) and found.is_secret:
+            origin = owners.get(mark.array)
+            if isinstance(origin, Owners) and origin.is_secret:
                 text = f"this gives the server values that the devices have not sent; use the result of {operations}"
                 raise _blame(culprits.get(mark.array, mark.equation), text)
 
@@ -253,7 +253,7 @@ class Graph:
         """Return array → its `Owners`, and array → the equation at which its leak begins."""
         sources = {x: Owners.of_rows(first, _count_rows(x)) for x, _, first, _ in self.roles["local"]}
         sources |= {mark.array: Owners.of_examples(_count_rows(mark.array)) for mark in self.roles["examples"]}
-        known = {mark.array for mark in self.list_with_originals("known")}
+        public = {mark.array for mark in self.list_with_originals("known")}
         loops = [(result, x) for result, inputs in self.feedback.items() for x in inputs if _have_one_shape(result, x)]
         owners: dict[Var, Any] = {}
         culprits: dict[Var, JaxprEqn] = {}
@@ -275,7 +275,7 @@ class Graph:
                         value = None
                     elif isinstance(value, Owners) and value.has_leak:
                         culprits.setdefault(x, next((culprits[y] for y in causes if y in culprits), equation))
-                    elif isinstance(value, Owners) and x in known:
+                    elif isinstance(value, Owners) and x in public:
                         value = value._replace(is_secret=False)
                     owners[x] = value
             return [owners.get(result) for result, _ in loops]

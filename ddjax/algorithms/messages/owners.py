@@ -221,7 +221,7 @@ def _move_axis(step: _Step, owners: Owners) -> Owners | None:
     if name in _RULES:
         return _RULES[name](step, owners)
     if name.startswith(("reduce_", "arg", "squeeze")) and (removed := params.get("axes", params.get("dimensions"))):
-        return owners.combine() if axis in removed else owners.place(axis - sum(other < axis for other in removed))
+        return owners.combine() if axis in removed else owners.place(axis - sum(gone < axis for gone in removed))
     if name.startswith(("cum", "sort", "top_k", "rev")):
         mixed = params.get("dimensions") or [params.get("axis", params.get("dimension", -1)) % len(before)]
         return owners.combine() if axis in mixed else owners
@@ -288,18 +288,18 @@ def _follow_gather(step: _Step, owners: Owners) -> Owners | None:
     numbers = step.equation.params["dimension_numbers"]
     before, after = step.shapes
     axis = owners.axis or 0
-    batch_axes = [other for other in range(len(after)) if other not in numbers.offset_dims]
+    batch_axes = [place for place in range(len(after)) if place not in numbers.offset_dims]
     if step.operand:  # the indices
         return owners.place(batch_axes[axis]) if axis < len(batch_axes) else owners.forget()
     if axis in numbers.operand_batching_dims:
         return owners.place(batch_axes[numbers.start_indices_batching_dims[numbers.operand_batching_dims.index(axis)]])
     if axis not in numbers.collapsed_slice_dims:
-        kept = [
-            other
-            for other in range(len(before))
-            if other not in (*numbers.collapsed_slice_dims, *numbers.operand_batching_dims)
+        whole_axes = [
+            place
+            for place in range(len(before))
+            if place not in (*numbers.collapsed_slice_dims, *numbers.operand_batching_dims)
         ]
-        place = numbers.offset_dims[kept.index(axis)]
+        place = numbers.offset_dims[whole_axes.index(axis)]
         return owners.place(place) if after[place] == before[axis] else owners.forget()
     if owners.devices[0] >= _FIRST_EXAMPLE:  # a device's own indices select its own examples
         return None if isinstance(step.inputs[1], Owners) else owners.combine()

@@ -1,6 +1,8 @@
 """The operations with which a protocol trains its models."""
 
 import dataclasses
+import functools
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -57,7 +59,9 @@ class ProtocolOperations(MessageOperations):
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem):
         super().__init__(setup, keys, state, problem)
         fields = {field.name: getattr(setup.population, field.name) for field in dataclasses.fields(Population)}
-        self.population: Population = _CountedPopulation(**fields, record=self._record_training)
+        # A reference cycle would keep the data in memory after the run.
+        record = functools.partial(type(self)._record_training, weakref.proxy(self))
+        self.population: Population = _CountedPopulation(**fields, record=record)
         self._term_loss = self._distillation_loss = jnp.zeros(setup.population.size)
         self._has_negative_targets: Any = False
 
@@ -196,7 +200,7 @@ class ProtocolOperations(MessageOperations):
 
         pairs = zip(population.groups, models, strict=True)
         return jnp.concatenate(
-            [group.map(extract(group.learner.features), x, (), own.params)[1] for group, own in pairs]
+            [group.map(extract(group.learner.features), x, (), stacked.params)[1] for group, stacked in pairs]
         )
 
     def _check_probabilities(self, population: Population, targets: jax.Array) -> None:

@@ -51,13 +51,13 @@ def complete_settings(
     if settings.recommended:
         values = ", ".join(f"--{name}={value}" for name, value in list_recommended(settings, present).items())
         say(f"--recommended sets {values or 'nothing'} for {settings.algorithm}")
-    given = list_chosen_names(settings, present)
+    chosen_names = list_chosen_names(settings, present)
     settings = apply_recommended(settings, present)
     if prefers:
-        settings = prefer_for_components(settings, given, tell)
+        settings = prefer_for_components(settings, chosen_names, tell)
     settings = apply_default_weight(settings, present)
     if prefers and reads_data:
-        settings = prefer_for_data(settings, given, tell)
+        settings = prefer_for_data(settings, chosen_names, tell)
     return drop_unused_settings(settings, optional)
 
 

@@ -25,24 +25,24 @@ _TYPICAL_MESSAGE = (100, 100)
 Choices = Iterator[tuple[str, Preference]]
 
 
-def prefer_for_components(settings: Settings, given: Collection[str], say: Callable[[str], None]) -> Settings:
-    """Apply the preferences that follow from the settings alone; the names in `given` keep their values."""
-    return _apply(settings, given, say, _list_for_components)
+def prefer_for_components(settings: Settings, present: Collection[str], say: Callable[[str], None]) -> Settings:
+    """Apply the preferences that follow from the settings alone; the names in `present` keep their values."""
+    return _apply(settings, present, say, _list_for_components)
 
 
-def prefer_for_data(settings: Settings, given: Collection[str], say: Callable[[str], None]) -> Settings:
+def prefer_for_data(settings: Settings, present: Collection[str], say: Callable[[str], None]) -> Settings:
     """Apply the preferences that depend on the dataset, which is loaded if there are any."""
-    return _apply(settings, given, say, _list_for_data)
+    return _apply(settings, present, say, _list_for_data)
 
 
 def _apply(
     settings: Settings,
-    given: Collection[str],
+    present: Collection[str],
     say: Callable[[str], None],
     list_choices: Callable[[ResolvedSettings, Callable[[str], bool]], Choices],
 ) -> Settings:
     displaced = select_fields(lambda field: field.displaces)
-    closed = {*given, *(name for cause in given for name in displaced.get(cause, ()))}
+    closed = {*present, *(name for cause in present for name in displaced.get(cause, ()))}
     try:
         resolved = resolve_settings(settings)
         choices = dict(list_choices(resolved, lambda name: name in resolved.used and name not in closed))

@@ -43,7 +43,7 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
     finished = {_identify_texts(values): name for name, values in cells.items() if (folder / "cells" / name).is_dir()}
     read_sample = functools.cache(lambda name: load_stored_config(folder / "cells" / name) if name else {})
-    kept = {}
+    restored = {}
     for name, values in cells.items():
         sample = read_sample(finished.get(_identify_texts(values)))
         defaults = find_earlier_defaults(values, origin.defaults, sample)
@@ -53,8 +53,8 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
             defaults["learning_rate"] = _FIRST_RATE
         values |= {"uniform_start": False if has_estimates(values) else None} | defaults
         if defaults:
-            kept[name] = [*defaults]
-    plan = {**stored, "cells": cells, KEPT: kept, "format": FORMAT, ORIGIN: origin._asdict()}
+            restored[name] = [*defaults]
+    plan = {**stored, "cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
     if "presets" in stored:
         unrecorded = {OPTAX_PRESET: 0.0} if origin.defaults <= 5 else {}
         plan["presets"] = unrecorded | rename_presets(stored["presets"])
@@ -250,12 +250,12 @@ def _lacks_participation(stored: Mapping[str, Any], run: SweepRun) -> bool:
 
 
 def _lacks_condition(
-    stored: Mapping[str, Any], others: Collection[Mapping[str, Any]], runs: Sequence[SweepRun]
+    stored: Mapping[str, Any], stored_runs: Collection[Mapping[str, Any]], runs: Sequence[SweepRun]
 ) -> bool:
     """Return whether 0.3 ran an algorithm without the privacy or the attack under which it is now left out."""
     if any(run.settings.algorithm == stored["algorithm"] for run in runs):
         return False
-    conditions = {(name, values.get(name)) for values in others for name in BINDING if stored.get(name) is None}
+    conditions = {(name, values.get(name)) for values in stored_runs for name in BINDING if stored.get(name) is None}
     return any(escapes_condition(stored["algorithm"], name, value) for name, value in conditions)
 
 

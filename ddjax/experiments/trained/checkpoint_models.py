@@ -52,7 +52,7 @@ def read_checkpoint_models(folder: Path, config: Mapping[str, Any], models: str)
         rows = np.flatnonzero(is_honest[start : start + size]) if has_devices else np.arange(1)
         is_builtin = MODELS.is_builtin(group.model) and ACTIVATIONS.is_builtin(flags["activation"])
         devices = (start + rows).tolist() if has_devices else []
-        kept = {name: array[rows] for name, array in params.items()}
-        trained.append(Trained(str(group.model), group.view, devices, [], not is_builtin, kept))
+        selected = {name: array[rows] for name, array in params.items()}
+        trained.append(Trained(str(group.model), group.view, devices, [], not is_builtin, selected))
         start += size
     return checkpoints.latest() or 0, trained

@@ -40,7 +40,7 @@ def test_distillation_gets_tracking_for_exact_messages_and_kl_for_many_classes(t
 @pytest.mark.parametrize(
     ("weak", "remedy", "words"),
     [
-        ({"rounds": 50}, {"reference_size": 100}, "fewer than 20 times"),
+        ({"rounds": 50}, {"reference_size": 100}, "fewer than 16 times"),
         ({"algorithm": "fedmd"}, {"recommended": True}, "add --recommended"),
         ({"algorithm": "ds_fl"}, {"recommended": True}, "add --recommended"),
     ],

@@ -8,7 +8,7 @@ from testlib.small import close, compressor
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.messages import message_lines, reference_bytes
+from ddjax.experiments.descriptions.messages import message_lines
 
 IMAGES, PIXELS = 359, 64  # a quarter of the digits, and the bytes of one
 LEARNING_FROM_IT = (
@@ -19,7 +19,7 @@ OTHERS = ("co_regularization", "dsgd", "dynamic_averaging", "fedavg", "gossip", 
 
 
 def price(*flags):
-    return reference_bytes(build(settings("--devices=4", "--models=linear", *flags)))
+    return build(settings("--devices=4", "--models=linear", *flags)).simulation.reference_bytes
 
 
 @pytest.mark.second_tier("integration")

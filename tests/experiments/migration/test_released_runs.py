@@ -52,6 +52,10 @@ REFUSED = {
     "1420d709/epsilon": "despite differential privacy",
     "1420d709/protocol": "had other prices",
     "1420d709/booleans": "bytes instead of",
+    "535a9e15/asynchronous": "took no simulated time",
+    "de43cb1/exchange": "took no simulated time",
+    "e8ba0ebf/fedproto": "an index of four bytes",
+    "e8ba0ebf/fedtgp": "an index of four bytes",
 }
 # Runs that reports mark, because only the code of their rules shows that no correction concerns them.
 DOUBTFUL = "66b13f7c/two_arrays", "66b13f7c/two_arrays_server", "1de73b06/gathers"

@@ -1,0 +1,110 @@
+"""The defaults that suit an algorithm: what a run chooses, says and records, and what it leaves alone."""
+
+import dataclasses
+import json
+
+import numpy as np
+import pytest
+
+import ddjax
+from ddjax.data import sharing
+from ddjax.experiments import Settings, build
+from ddjax.experiments.construction.completion import complete_settings
+
+SMALL = {"models": "linear", "devices": 4, "host_devices": 1, "verbose": False}
+
+
+def draw_classes(classes, rows=2000):
+    rng = np.random.default_rng(0)
+    y = np.arange(rows) % classes
+    return (rng.normal(size=(classes, 16))[y] + 0.5 * rng.normal(size=(rows, 16))).astype("float32"), y
+
+
+def complete(**keywords):
+    return complete_settings(Settings(**keywords), {*keywords})
+
+
+@pytest.mark.parametrize(
+    ("keywords", "name", "expected"),
+    [
+        ({"algorithm": "fedprox"}, "local_steps", 5),
+        ({"algorithm": "fedprox", "local_steps": 1}, "local_steps", 1),
+        ({"algorithm": "fedprox", "local_epochs": 2}, "local_steps", 1),
+        ({"algorithm": "fedavg"}, "local_steps", 1),
+        ({"algorithm": "ds_fl"}, "local_epochs", 1),
+        ({"algorithm": "ds_fl", "local_steps": 1}, "local_epochs", 0),
+        ({"algorithm": "dsgd", "compressor": "sign"}, "mixing", "choco"),
+        ({"algorithm": "dsgd", "compressor": "sign", "mixing": "average"}, "mixing", "average"),
+        ({"algorithm": "dsgd", "compressor": "uint8"}, "mixing", "average"),
+        ({"algorithm": "dsgd", "compressor": "sign", "message_loss": 0.1}, "mixing", "average"),
+        ({"algorithm": "dsgd", "models": "embedding_bag"}, "optimizer", "adam"),
+        ({"algorithm": "dsgd", "models": "embedding_bag", "learning_rate": 0.5}, "optimizer", "sgd"),
+        ({"reference_size": 400, "rounds": 100}, "reference_batch_size", 64),
+        ({"reference_size": 1000, "rounds": 100}, "reference_batch_size", 256),
+        ({"reference_size": 1000, "rounds": 100, "reference_batch_size": 64}, "reference_batch_size", 64),
+    ],
+)
+def test_only_a_setting_that_was_left_alone_gets_the_preferred_value(keywords, name, expected):
+    assert getattr(complete(**keywords), name) == expected
+
+
+def test_the_default_run_has_the_plain_defaults():
+    assert complete() == Settings(polyak_limit=1.0)
+
+
+@pytest.mark.parametrize(("classes", "weight", "temperature"), [(10, 10, 0.1), (30, 90, 0.05), (100, 1000, 0.03)])
+def test_the_weight_and_the_sharpening_follow_the_number_of_classes(classes, weight, temperature):
+    data = draw_classes(classes)
+    assert complete(dataset=data).distillation_weight == weight
+    assert complete(dataset=data, divergence="kl").distillation_weight == 10
+    assert complete(dataset=data, algorithm="ds_fl").sharpening_temperature == temperature
+
+
+def test_a_copy_of_settings_keeps_every_value():
+    settings = Settings(algorithm="fedprox", models="linear", devices=4)
+    assert build(settings).settings.local_steps == 5
+    assert build(dataclasses.replace(settings, local_steps=1)).settings.local_steps == 1
+
+
+def test_a_run_reads_its_data_once_and_keeps_its_batch_when_it_is_extended(tmp_path, monkeypatch, capsys):
+    x, y = draw_classes(3, 4000)
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    reads = []
+    read = sharing.read_dataset
+    monkeypatch.setattr(sharing, "read_dataset", lambda *arguments: reads.append(1) or read(*arguments))
+    options = SMALL | {"dataset": tmp_path / "data.npz", "output_dir": tmp_path / "run", "checkpoint_every": 100}
+    ddjax.train(**options | {"verbose": True}, rounds=100, eval_every=100)
+    assert len(reads) == 1
+    assert "distillation gets reference_batch_size=128" in capsys.readouterr().out.replace("--", "")
+    ddjax.train(**options, rounds=400, eval_every=100, resume=True)
+    assert json.loads((tmp_path / "run/config.json").read_text())["flags"]["reference_batch_size"] == 128
+
+
+@pytest.mark.parametrize(("algorithm", "examples"), [("fedavg", 300), ("distillation", 225)])
+def test_owners_keep_their_examples_unless_a_reference_set_is_needed(algorithm, examples):
+    x, y = draw_classes(3, 1500)
+    data = {"train": [(x[n:1200:4], y[n:1200:4]) for n in range(4)], "test": (x[1200:], y[1200:])}
+    experiment = build(dataset=data, algorithm=algorithm, models="linear")
+    assert experiment.problem.private_counts.mean() == examples
+
+
+@pytest.mark.slow
+def test_distillation_gains_with_a_hundred_classes():
+    options = SMALL | {"dataset": draw_classes(100, 5000), "devices": 8, "examples_per_device": 100, "rounds": 1000}
+    scores = [ddjax.train(**options, algorithm=name).summary["accuracy_mean"] for name in ("local", "distillation")]
+    assert scores[1] > scores[0] + 0.1
+
+
+@pytest.mark.slow
+def test_a_table_names_the_rule_the_mixer_and_the_steps_that_ran(tmp_path):
+    grids = [
+        {"algorithm": "distillation", "consensus": "neighbors"},
+        {"algorithm": "dsgd", "compressor": "sign"},
+        {"algorithm": "fedprox"},
+    ]
+    ddjax.sweep(**SMALL, grid=grids, rounds=2, output_dir=tmp_path / "sweep")
+    table = ddjax.report(tmp_path / "sweep").table()
+    text = table.to_string() + table.attrs["caption"]
+    assert "Distillation by neighbors" in text
+    assert "CHOCO" in text
+    assert "local steps" in text.replace("_", " ").lower()
