@@ -3,11 +3,14 @@
 from typing import Any
 
 from ddjax.algorithms.registry import DataSize, Preference
+from ddjax.models.linear import LINEAR_MODELS
+from ddjax.registry import partition_spec
 
 _SHORTEST_RUN = 100  # rounds; a shorter run is a trial, which should be quick
 FEWEST_DRAWS = 16  # of each reference example in a run
 _FEWEST_DRAWS_IN_REGRESSION = 48
 _LARGEST_BATCH = 1024
+_LONG_RUN = 3000  # rounds
 
 ONE_EPOCH = Preference(1, "a single local step would not outweigh an epoch on the reference examples")
 
@@ -21,7 +24,11 @@ def _choose_weight(settings: Any, data: DataSize) -> float | None:
     # Without the limit, as with Adam, the larger weight costs accuracy.
     if settings.divergence != "squared_euclidean" or data.classes <= 10 or not settings.polyak_limit:
         return None
-    return settings.distillation_weight * data.classes**2 / 100
+    factor = data.classes**2 / 100
+    if not all(partition_spec(model)[0] in LINEAR_MODELS for model in settings.models.split("+")):
+        # Hidden layers learn their features more slowly under a large weight, which only a long run makes up for.
+        factor = max(factor * min(settings.rounds / _LONG_RUN, 1), 1)
+    return round(settings.distillation_weight * factor, 1)
 
 
 def _choose_reference_batch(settings: Any, data: DataSize) -> int | None:

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.mixing import Compressor
+from ddjax.mixing.base import check_compressible
 from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.messages import WHOLE, encode_with_feedback, price_message
 from ddjax.networks import Faulty
@@ -74,6 +75,8 @@ class ServerLink(NamedTuple):
 
         A message contains one device's slice of `x` `[N, …]`.
         """
+        if self.compressor:
+            check_compressible(x)
         size = price_message(self.compressor, x).sizes[WHOLE]
         return Traffic(up={kind: size}, down={kind: stacked_bytes(x) if self.partial else size})
 

@@ -79,8 +79,8 @@ def warn_of_rare_draws(run: Any) -> str:
         else:
             remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
     return (
-        f"{settings.algorithm} draws each reference example fewer than {FEWEST_DRAWS} times, so its distillation targets "
-        f"lag far behind; {remedy}"
+        f"{settings.algorithm} draws each reference example fewer than {FEWEST_DRAWS} times, so its distillation "
+        f"targets lag far behind; {remedy}"
     )
 
 

@@ -174,7 +174,9 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         dataset = from_documents(texts[:rows], texts[rows:], options, path, owner, owners, notes)
         return dataset._replace(columns=(Column(roles.input, "text"),))
     train, test = np.split(np.arange(table.rows), [rows])
-    has_own_tests = owner is not None and np.isin(owner[test], owner[train]).any()
+    test_owner = None
+    if owner is not None and len(owner) == table.rows and np.isin(owner[rows:], owner[:rows]).any():
+        test_owner = owner[rows:]
     positions = None
     if not (len(test) or options.unlabeled):
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
@@ -206,7 +208,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     make = partial(
         Dataset, y_train=y[train], y_test=y[test], outputs=outputs, classes=classes, columns=columns,
         owner=None if owner is None else owner[train], owners=owners, rows=positions,
-        test_owner=owner[test] if owner is not None and has_own_tests else None,
+        test_owner=test_owner,
     )  # fmt: skip
     if roles.input:
         attributes = text_attributes([texts[row] for row in train], [texts[row] for row in test], options, notes)

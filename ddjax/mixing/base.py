@@ -76,6 +76,12 @@ def list_compressed_shapes(compressor: Compressor, x: PyTree) -> list[tuple[int,
     return list_layer_shapes(view, without_statistics(x)) if view else [payload_shape(x)]
 
 
+def check_compressible(x: PyTree) -> None:
+    """Raise `InputError` if a compressor would have no effect on the messages `x`."""
+    if not jax.tree.leaves(without_statistics(x)):
+        raise InputError("the messages hold only running statistics, which are never compressed; remove the compressor")
+
+
 def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree, *, shares_key: bool = False) -> PyTree:
     """Compress the message of each device, with a separate random key unless it `shares_key`.
 
@@ -85,10 +91,9 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree, *, shar
     Raises:
       InputError: the message holds only running statistics.
     """
+    check_compressible(x)
     lossy = without_statistics(x)
     leaves = jax.tree.leaves(lossy)
-    if not leaves:
-        raise InputError("the messages hold only running statistics, which are never compressed; remove the compressor")
     devices = leaves[0].shape[0]
     if shares_key:
         keys = jnp.broadcast_to(key, (devices, *key.shape))

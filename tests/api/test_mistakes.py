@@ -162,8 +162,9 @@ def test_debug_allows_python_numbers_and_names_the_first_nan():
 
 @pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("options", "text"), [
-    ({"algorithm": "fedprox"}, "fedprox equals fedavg"),
-    ({"algorithm": "dfedavgm"}, "dfedavgm equals dsgd"),
+    ({"algorithm": "fedprox"}, None),
+    ({"algorithm": "fedprox", "local_steps": 1}, "fedprox equals fedavg"),
+    ({"algorithm": "dfedavgm", "local_steps": 1}, "dfedavgm equals dsgd"),
     ({"algorithm": "fednova", "local_steps": 3}, "fednova equals fedavg"),
     ({"algorithm": "fed_distill"}, "private_test=0.25"),
     ({"algorithm": "ds_fl", "local_epochs": 1, "sharpening_temperature": 0.5}, "flattens the targets"),

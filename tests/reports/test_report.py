@@ -23,7 +23,7 @@ from ddjax.theory.rates import confidence_interval
 from ddjax.version import REVISION
 
 T_3_SEEDS, T_2_SEEDS = 4.302652730, 12.70620474  # 0.975 quantiles of Student's t, 2 and 1 degrees of freedom
-LABELS = ["local", "D-SGD, ring", "distillation, ring", "distillation, edges:a&b<i>.txt"]
+LABELS = ["local", "D-SGD, ring", "Distillation by tracking, ring", "Distillation by tracking, edges:a&b<i>.txt"]
 
 
 @pytest.fixture

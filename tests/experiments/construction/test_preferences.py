@@ -56,6 +56,8 @@ def test_the_default_run_has_the_plain_defaults():
 def test_the_weight_and_the_sharpening_follow_the_number_of_classes(classes, weight, temperature):
     data = draw_classes(classes)
     assert complete(dataset=data).distillation_weight == weight
+    assert complete(dataset=data, rounds=1500).distillation_weight == max(weight / 2, 10)
+    assert complete(dataset=data, rounds=1500, models="linear").distillation_weight == weight
     assert complete(dataset=data, divergence="kl").distillation_weight == 10
     assert complete(dataset=data, algorithm="ds_fl").sharpening_temperature == temperature
 

@@ -81,24 +81,26 @@ def test_a_run_has_the_same_times_when_it_was_stopped_or_does_not_train(tmp_path
         resumed = [evaluation for _, evaluation in built.iterate(checkpoints.restore(built.simulation))]
         for measure in ("seconds", "joules"):
             assert [getattr(one, measure) for one in resumed[1:]] == [getattr(one, measure) for one in whole[1:]]
-    assert whole[0].seconds == {"phones": 0, "lan": 0}
+    assert whole[0].seconds["phones"] > whole[0].seconds["lan"] > 0  # the devices have received the reference set
 
 
 @pytest.mark.second_tier("integration")
 def test_absent_devices_take_time_but_no_energy():
     """In `ds_fl`, a device computes before and after the answer, with one step in each round in which it is present."""
-    batch = ["--reference_batch_size=20"]
+    batch = ["--reference_batch_size=20", "--local_steps=1"]
     built = build(settings(*FAST, "--algorithm=ds_fl", "--clock=phones", "--participation=0.5", *batch))
-    *_, last = dry_run_costs(built)
+    first, *_, last = dry_run_costs(built)
     timing, phones = built.simulation.timing, PROFILES["phones"].build()
     computing = float((timing.step + timing.phase + timing.digest)[0, 0])
     assert last["device_steps"] == 6 * len(timing.step) // 2
     kilobytes = 20 * 10 * 4 / 1000  # of an answer and of a message
     sending, receiving = 8 * kilobytes / 1000 / phones.upload_mbps, 8 * kilobytes / 1000 / phones.download_mbps
     seconds = 6 * (computing + sending + receiving + phones.latency_ms / 1000)
-    assert last["seconds_phones"] == pytest.approx(seconds, rel=1e-5)
+    download = 8 * built.problem.reference.size / 1e6 / phones.download_mbps  # the digits have one byte per pixel
+    assert first["seconds_phones"] == pytest.approx(download + phones.latency_ms / 2000, rel=1e-5)
+    assert last["seconds_phones"] - first["seconds_phones"] == pytest.approx(seconds, rel=1e-5)
     joules = 3 * (computing * phones.compute_watts + (sending + receiving) * phones.radio_watts)
-    assert last["joules_phones"] == pytest.approx(joules, rel=1e-5)
+    assert last["joules_phones"] - first["joules_phones"] == pytest.approx(joules, rel=1e-5)
 
 
 def test_a_clock_knows_when_a_server_answers():

@@ -1,6 +1,8 @@
 """Grids, which give parts of a sweep or study their own settings."""
 
+import json
 from functools import partial
+from pathlib import Path
 
 import networkx as nx
 import optax
@@ -11,6 +13,7 @@ from testlib.commands import cells, one_line, sweep
 import ddjax
 from ddjax.api.translation import read_keywords
 from ddjax.cli.flags import parse_command_line
+from ddjax.experiments.construction import preferences
 from ddjax.experiments.migration import presets as stored_presets
 from ddjax.experiments.options.request import read_with_presets
 from ddjax.models import parse_models
@@ -115,7 +118,8 @@ def test_a_packaged_file_has_the_runs_that_it_had_with_zip(name):
         return {run.name for run in selection.plan_trials(plan_request(request), request.take(plan.SweepSettings))}
 
     kept = {run for run in names({}) if not run.startswith("student_distillation")}  # which is a later addition
-    assert kept == names(stored_presets._read_changes()["ff833ea3"])
+    earlier = json.loads(Path(stored_presets.__file__).with_name("earlier_presets.json").read_text("utf-8"))
+    assert kept == names(earlier["ff833ea3"] | {preferences.PRESET: False})
 
 
 def test_shares_of_models_follow_the_largest_remainder():
