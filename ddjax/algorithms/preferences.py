@@ -43,6 +43,8 @@ def _choose_reference_batch(settings: Any, data: DataSize) -> int | None:
 
 
 FOR_SOFT_DECISIONS = {
-    "distillation_weight": Preference(_choose_weight, "the squared distance of many classes has a small gradient"),
+    "distillation_weight": Preference(
+        _choose_weight, "many classes give a small gradient; --polyak_limit=1 goes with this weight"
+    ),
     "reference_batch_size": Preference(_choose_reference_batch, "targets lag if their examples are rarely drawn"),
 }

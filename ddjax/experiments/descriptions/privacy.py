@@ -91,6 +91,8 @@ def privacy_lines(experiment: Experiment) -> list[str]:
         lines += _describe_dp_sgd(guarantee)
     if lines and experiment.secret is None:
         lines.append("           the guarantee is only simulated, because the seed gives away the noise")
+    elif lines:
+        lines.append("           the noise is secret, and does not follow from the seed")
     return lines
 
 
