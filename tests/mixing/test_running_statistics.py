@@ -84,6 +84,9 @@ def test_no_algorithm_compresses_statistics(case):
     COMPRESSORS.add(ddjax.registry.Entry("nothing", lambda: nothing))
     case = case | ({"homogenize_after": 2} if case["algorithm"] == "idkd" else {})
     case |= {"choco_step_size": 1e-9} if "choco" in case.values() else {}  # else parameters move towards their copies
+    entry = ALGORITHMS[case["algorithm"]]
+    if entry.mixes == "parameters" and "mixing" in {*entry.uses} - {*entry.fixed}:
+        case = {"mixing": "average"} | case  # else only the first compressor gets CHOCO
     results = []
     for spec in ("nothing", "identity"):
         settings = Settings(**SMALL, **case, compressor=spec, learning_rate=1e-12, rounds=3)
