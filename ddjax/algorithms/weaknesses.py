@@ -45,7 +45,7 @@ def count_local_steps(run: Any) -> tuple[int, int]:
 def warn_of_one_step(twin: str) -> Callable[[Any], str]:
     """Make the warning for an algorithm that equals the algorithm `twin` if devices take one step per round."""
     return lambda run: (
-        f"with one local step, {run.resolved.entry.name} equals {twin}; add --recommended, or raise --local_steps"
+        f"with one local step, {run.resolved.entry.name} equals {twin}; raise --local_steps"
         if count_local_steps(run)[1] == 1
         else ""
     )
@@ -198,5 +198,5 @@ def warn_of_short_local_training(run: Any) -> str:
         return ""
     return (
         f"{settings.algorithm} trains on fewer private than reference examples in a round, and can then fall below "
-        "local training; add --recommended, or set --local_epochs"
+        "local training; set --local_epochs instead of --local_steps"
     )

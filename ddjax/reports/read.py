@@ -108,10 +108,8 @@ def find_title(runs: pd.DataFrame, algorithm: str) -> str:
     if len(rules) != 1 or rules <= {"", "gradient"}:
         return title
     (rule,) = rules
-    if rule in CONSENSUS.own:
-        return f"{title} by {rule}"
-    rule = find_rule_title(members, rule)
-    return rule if algorithm == "distillation" else f"{title}, {rule}"
+    rule_title = find_rule_title(members, rule)
+    return rule_title if algorithm == "distillation" and rule not in CONSENSUS.own else f"{title}, {rule_title}"
 
 
 def find_rule_title(runs: pd.DataFrame, rule: str) -> str:

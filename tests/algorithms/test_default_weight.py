@@ -96,9 +96,9 @@ def test_the_limit_is_refused_for_an_optimizer_with_unknown_steps(optimizer):
         build(optimizer=optimizer, polyak_limit=1.0)
 
 
-def test_a_settings_object_says_that_its_weight_is_constant():
-    with pytest.warns(UserWarning, match="stays constant"):
-        build(Settings(models="linear", devices=2))
+def test_a_settings_object_has_the_limit_unless_it_has_a_weight():
+    assert build(Settings(models="linear", devices=2)).settings.polyak_limit == 1
+    assert build(Settings(models="linear", devices=2, distillation_weight=10.0)).settings.polyak_limit == 0
 
 
 @pytest.mark.second_tier("training")

@@ -154,10 +154,11 @@ def test_choco_starts_its_copies_only_at_values_that_all_devices_know(problem):
 
 
 def test_low_rank_without_error_feedback_gets_a_warning():
-    def warn(algorithm):
-        return " ".join(describe_weaknesses(build(devices=4, algorithm=algorithm, compressor="low_rank:2")))
+    def warn(algorithm, **more):
+        return " ".join(describe_weaknesses(build(devices=4, algorithm=algorithm, compressor="low_rank:2", **more)))
 
-    assert "average has no error feedback" in warn("dsgd")
+    assert "average has no error feedback" in warn("dsgd", mixing="average")
+    assert not warn("dsgd")
     assert not warn("tree_dsgd")
 
 

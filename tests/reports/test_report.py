@@ -23,7 +23,7 @@ from ddjax.theory.rates import confidence_interval
 from ddjax.version import REVISION
 
 T_3_SEEDS, T_2_SEEDS = 4.302652730, 12.70620474  # 0.975 quantiles of Student's t, 2 and 1 degrees of freedom
-LABELS = ["local", "D-SGD, ring", "Distillation by tracking, ring", "Distillation by tracking, edges:a&b<i>.txt"]
+LABELS = ["local", "D-SGD, ring", "Distillation, tracking, ring", "Distillation, tracking, edges:a&b<i>.txt"]
 
 
 @pytest.fixture
@@ -344,7 +344,7 @@ def test_a_table_in_latex(reported):
     assert lines[1] == rf"\begin{{tabular}}{{l{'r' * (len(cells[0]) - 2)}}}"
     assert cells[0][:5] == ["curve", "devices", "seeds", r"mean accuracy (\%)", r"worst device (\%)"]
     assert cells[5][:4] == ["D-SGD, ring", "8", "3", r"91.0 $\pm$ 2.0"]
-    assert cells[12][0] == r"Distillation, edges:a\&b\textless{}i\textgreater{}.txt"
+    assert cells[12][0] == r"Distillation, tracking, edges:a\&b\textless{}i\textgreater{}.txt"
 
 
 def test_a_text_in_latex_stays_text():
@@ -509,7 +509,12 @@ def test_the_page_in_a_browser(reported, browser):
             found.setdefault(figure, set()).add(seen)
         return found
 
-    titles = ["Local training", "D-SGD, ring", "Distillation, ring", "Distillation, edges:a&b<i>.txt"]
+    titles = [
+        "Local training",
+        "D-SGD, ring",
+        "Distillation, tracking, ring",
+        "Distillation, tracking, edges:a&b<i>.txt",
+    ]
     buttons = browser.find_elements(By.CSS_SELECTOR, "[data-toggles]")
     assert [button.text for button in buttons] == titles
     figures = len(browser.find_elements(By.TAG_NAME, "figure"))

@@ -65,7 +65,7 @@ def test_a_narrow_model_is_refused_beside_wide_ones():
 
 def write_leaf(folder, clients):
     users = {name: {"x": x.tolist(), "y": y.tolist()} for name, (x, y) in clients.items()}
-    (folder / "all.json").write_text(json.dumps({"users": [*users], "user_data": users}))
+    (folder / "all.json").write_text(json.dumps({"users": [*users], "user_data": users}), "utf-8")
 
 
 def write_tables(folder, clients):

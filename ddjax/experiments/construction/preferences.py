@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Callable, Collection, Iterator
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import DataSize, Preference
 from ddjax.backend.memo import compute_ahead
 from ddjax.data import PARTITIONS
@@ -44,6 +45,8 @@ def _apply(
     displaced = select_fields(lambda field: field.displaces)
     closed = {*present, *(name for cause in present for name in displaced.get(cause, ()))}
     try:
+        if not _may_prefer(settings):
+            return settings
         resolved = resolve_settings(settings)
         choices = dict(list_choices(resolved, lambda name: name in resolved.used and name not in closed))
     except InputError:  # reported when the run is built, unless a sweep excludes it
@@ -54,6 +57,17 @@ def _apply(
     for name, (value, reason) in choices.items():
         say(f"note: {settings.algorithm} gets --{name}={value}, because {reason}")
     return replace_settings(settings, {name: choice.value for name, choice in choices.items()})
+
+
+def _may_prefer(settings: Settings) -> bool:
+    """Return whether a preference can apply. This spares most runs `resolve_settings`, which traces a user's code."""
+    prefers = ALGORITHMS.parse(settings.algorithm).entry.prefers
+    compresses = settings.compressor or settings.parameter_compressor
+    return bool(prefers or compresses or _find_adam_rate(settings) or _is_natural(settings))
+
+
+def _is_natural(settings: Settings) -> bool:
+    return bool(settings.partition) and PARTITIONS.parse(settings.partition).entry.by_owner
 
 
 def _list_for_components(resolved: ResolvedSettings, is_open: Callable[[str], bool]) -> Choices:
@@ -72,14 +86,16 @@ def _list_for_components(resolved: ResolvedSettings, is_open: Callable[[str], bo
         if _suits_choco(resolved, compressor):
             yield "parameter_mixing", feedback
     needs_sgd = "optimizer" in entry.settings.values() or "penalizes" in entry.traits or settings.polyak_limit
-    rate = min(_find_adam_rate(partition_spec(model)[0]) for model in settings.models.split("+"))
+    rate = _find_adam_rate(settings)
     if rate and is_open("optimizer") and is_open("learning_rate") and not needs_sgd:
         yield "optimizer", Preference("adam", "embeddings learn slowly with SGD")
         yield "learning_rate", Preference(rate, f"this rate suits Adam on {settings.models}")
 
 
-def _find_adam_rate(model: str) -> float:
-    return MODELS.own[model].adam_rate if model in MODELS.own and MODELS.is_builtin(model) else 0.0
+def _find_adam_rate(settings: Settings) -> float:
+    """Return the learning rate with which all models prefer Adam, or 0 if one of them does not."""
+    names = (partition_spec(model)[0] for model in settings.models.split("+"))
+    return min(MODELS.own[name].adam_rate if name in MODELS.own and MODELS.is_builtin(name) else 0.0 for name in names)
 
 
 def _suits_choco(resolved: ResolvedSettings, spec: str) -> bool:
@@ -105,8 +121,7 @@ def _list_for_data(resolved: ResolvedSettings, is_open: Callable[[str], bool]) -
         if is_open(name) and callable(choose):
             size, _ = _summarize_data(resolved)
             yield name, Preference(choose(settings, size), reason)
-    is_natural = settings.partition and PARTITIONS.parse(settings.partition).entry.by_owner
-    if is_natural and is_open("reference_dataset") and not may_read_reference(entry, settings):
+    if _is_natural(settings) and is_open("reference_dataset") and not may_read_reference(entry, settings):
         _, has_clients = _summarize_data(resolved)
         if has_clients:
             yield "reference_dataset", Preference("none", "it needs no reference set, so owners keep their examples")

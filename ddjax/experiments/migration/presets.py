@@ -14,6 +14,7 @@ from typing import Any
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.preferences import PRESET as PREFERENCES
+from ddjax.experiments.migration.origins import ORIGIN
 from ddjax.experiments.options.distillation_weight import LIMIT_PRESET
 from ddjax.experiments.options.distillation_weight import PRESET as WEIGHT_PRESET
 from ddjax.experiments.options.request import GivenSettings
@@ -57,6 +58,11 @@ def restore_presets(
                 if continues(restored := request.reread(presets)):
                     say(f"note: the stored sweep keeps its earlier values of {' and '.join(changed)}")
                     return restored
+    if PREFERENCES in current and any(ORIGIN in plan for plan in plans):
+        try:
+            continues(request)
+        except InputError:  # the refusal should name a real difference, and not a default that has changed since
+            continues(request.reread(current | {PREFERENCES: False}))
     return request
 
 

@@ -9,7 +9,6 @@ import pytest
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
 
 SMALL = {"devices": 2, "models": "linear", "algorithm": "local"}
 LABELS = np.arange(200) % 2
@@ -60,12 +59,6 @@ def test_max_length_cuts_texts_and_refuses_other_inputs(tmp_path):
     assert [build(**settings, max_length=length).problem.x.shape[1] for length in (0, 80)] == [64, 80]
     with pytest.raises(ddjax.InputError, match="max_length is for texts"):
         build(**SMALL, max_length=80)
-
-
-def test_many_classes_ask_for_the_recommended_settings():
-    settings = {"dataset": (np.eye(500), np.arange(500) % 50), "devices": 2, "models": "linear"}
-    assert "--recommended" in "".join(describe_weaknesses(build(**settings)))
-    assert not "".join(describe_weaknesses(build(**settings, recommended=True)))
 
 
 def test_the_rate_of_a_regression_does_not_depend_on_how_its_data_are_divided():

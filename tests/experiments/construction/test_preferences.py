@@ -79,7 +79,7 @@ def test_a_run_reads_its_data_once_and_keeps_its_batch_when_it_is_extended(tmp_p
     assert len(reads) == 1
     assert "distillation gets reference_batch_size=128" in capsys.readouterr().out.replace("--", "")
     ddjax.train(**options, rounds=400, eval_every=100, resume=True)
-    assert json.loads((tmp_path / "run/config.json").read_text())["flags"]["reference_batch_size"] == 128
+    assert json.loads((tmp_path / "run/config.json").read_text("utf-8"))["flags"]["reference_batch_size"] == 128
 
 
 @pytest.mark.parametrize(("algorithm", "examples"), [("fedavg", 300), ("distillation", 225)])
@@ -107,6 +107,6 @@ def test_a_table_names_the_rule_the_mixer_and_the_steps_that_ran(tmp_path):
     ddjax.sweep(**SMALL, grid=grids, rounds=2, output_dir=tmp_path / "sweep")
     table = ddjax.report(tmp_path / "sweep").table()
     text = table.to_string() + table.attrs["caption"]
-    assert "Distillation by neighbors" in text
+    assert "Distillation, neighbors" in text
     assert "CHOCO" in text
     assert "local steps" in text.replace("_", " ").lower()

@@ -41,12 +41,12 @@ def test_distillation_gets_tracking_for_exact_messages_and_kl_for_many_classes(t
     ("weak", "remedy", "words"),
     [
         ({"rounds": 50}, {"reference_size": 100}, "fewer than 16 times"),
-        ({"algorithm": "fedmd"}, {"recommended": True}, "add --recommended"),
-        ({"algorithm": "ds_fl"}, {"recommended": True}, "add --recommended"),
+        ({"algorithm": "fedmd", "local_steps": 1}, {"local_steps": None, "local_epochs": 1}, "set --local_epochs"),
+        ({"algorithm": "ds_fl", "local_steps": 1}, {"local_steps": None, "local_epochs": 1}, "set --local_epochs"),
     ],
 )
 def test_a_weak_setting_has_a_warning_that_its_remedy_removes(weak, remedy, words):
-    first, second = (build(devices=2, models="linear", **weak, **change) for change in ({}, remedy))
+    first, second = (build(devices=2, models="linear", **weak | change) for change in ({}, remedy))
     assert words in "".join(describe_weaknesses(first))
     assert not [*describe_weaknesses(second)]
 

@@ -28,7 +28,7 @@ WITH_LOCAL_TESTS = ["de43cb1", "1987c40", "0fe83f4", "ca758137", "294d11f4", "bc
 WITH_LOCAL_TESTS += ["66b13f7c", "1de73b06", "e8ba0ebf", "1420d709"]
 MARKED = {"294d11f4/augmented", "bc3b1599/own_task", "ba6f7c06/texts", "ba6f7c06/regression", "1189b81d/regression"}
 MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed", "1420d709/epsilon", "bc3b1599/recommended"}
-MARKED |= {"1420d709/booleans", "1420d709/protocol"}
+MARKED |= {"1420d709/booleans"}
 
 
 @pytest.fixture(scope="module", params=ALGORITHMS)

@@ -54,7 +54,7 @@ def test_flags_and_keywords_give_the_points_of_scikit_learn():
 
 
 def test_a_later_algorithm_selects_grids_and_another_flag_overrides_them():
-    expected = [("dsgd", 1, 20), ("scaffold", 1, 20), ("fedavg", 4, 20)]
+    expected = [("dsgd", 1, 20), ("scaffold", 5, 20), ("fedavg", 4, 20)]
     flags = cells("--flagfile=scaling_quick", "--algorithm", "dsgd,scaffold,fedavg", "--rounds=20")
     keywords = plan_keywords(flagfile="scaling_quick", algorithm=["dsgd", "scaffold", "fedavg"], rounds=20)
     assert listed(flags, "algorithm", "local_steps", "rounds") == expected
