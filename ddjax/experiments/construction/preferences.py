@@ -21,7 +21,7 @@ from ddjax.mixing.compression import get_variance, read_declarations, round_to_b
 from ddjax.models import MODELS
 from ddjax.registry import partition_spec
 
-PRESET = "the defaults that suit each algorithm"
+PRESET = "the settings for which algorithms have their own defaults"
 _TYPICAL_MESSAGE = (100, 100)
 Choices = Iterator[tuple[str, Preference]]
 
