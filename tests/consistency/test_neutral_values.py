@@ -163,7 +163,7 @@ def test_a_users_copy_of_fedavg_has_its_programs(name):
     [
         {"participation": 0.5, "over_selection": 0.5, "compressor": "uint8", "server_optimizer": "adam"},
         {"participation": 0.75, "mixing": "median", "client_selection": "loss", "clock": "lan", **_CLIPPED},
-        {"participation": 0.5, "client_epsilon": 8.0, "update_clipping_norm": 0.1},
+        {"participation": 0.5, "client_epsilon": 8.0, "update_clipping_norm": 0.1, "seed": 0},
     ],
 )
 def test_a_hook_that_returns_the_weights_of_fedavg_changes_nothing(features):

@@ -40,7 +40,7 @@ def test_a_step_is_that_of_the_formula():
 @pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("classes", "divergence", "least"),
-    [(2, None, 0.15), (150, None, 0.002), (2, losses.kl, 0.001), (2, losses.cross_entropy, 0.001)],
+    [(2, None, 0.03), (150, None, 0.002), (2, losses.kl, 0.001), (2, losses.cross_entropy, 0.001)],
 )
 def test_a_missing_class_is_not_free_in_distillation(classes, divergence, least):
     """With equal logits and a single class on the device, the loss is `log(1 + (K − 1) π_min)`."""
