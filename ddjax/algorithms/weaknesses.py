@@ -21,8 +21,6 @@ from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 from ddjax.types import Mixer
 
-MANY_CLASSES = 50
-
 
 def get_mixer(run: Any) -> Mixer:
     """Return the mixer that the run has given to its algorithm; without one, the devices simply average."""

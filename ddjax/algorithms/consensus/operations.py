@@ -141,7 +141,7 @@ class ConsensusOperations:
         (message,) = self._flatten_rows("gather", [x])
         is_own = np.ndim(send) == 3 and len(send) > 1
         values, weights = self._gather(*self._note_rows(message, send, is_own))
-        return _widen(values).reshape(*values.shape[:2], *x.shape[1:]), weights
+        return _promote_short_dtype(values).reshape(*values.shape[:2], *x.shape[1:]), weights
 
     def answer(self, x: jax.Array, send: Any = None) -> jax.Array:
         """Send the server's answer to `gather`, count the bytes, and return what the devices receive, `[N, b, …]`.
@@ -160,7 +160,7 @@ class ConsensusOperations:
         x = jnp.broadcast_to(x, (devices, *x.shape[1:]))
         (message,) = self._flatten_rows("answer", [x])
         received = self._answer(*self._note_rows(message, send, np.ndim(send) == 3, is_answer=True))
-        return _widen(received).reshape(x.shape)
+        return _promote_short_dtype(received).reshape(x.shape)
 
     def key(self) -> jax.Array:
         """Return a new random key."""
@@ -286,7 +286,7 @@ def init_tables(rule: ConsensusRule, parameters: Mapping[str, Any], uniform: jax
     return tables
 
 
-def _widen(x: jax.Array) -> jax.Array:
+def _promote_short_dtype(x: jax.Array) -> jax.Array:
     """Convert short numbers, whose differences and products would overflow silently."""
     if jnp.issubdtype(x.dtype, jnp.floating):
         return x.astype(working_dtype())

@@ -344,7 +344,7 @@ class MessageOperations:
         self._update(messages=messages | {(direction, name): messages.get((direction, name), 0) + counts})
 
     def _read_mask(self, mask: Any, most_axes: int) -> Any:
-        if mask is None or mask is self.participants:  # absent devices send nothing, and lost messages are sent
+        if mask is None or mask is self.participants:  # only participants send anyway, and lost messages count
             return None
         mask = jnp.asarray(mask)
         size = len(self.participants)

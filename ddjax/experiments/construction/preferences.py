@@ -74,7 +74,8 @@ def _list_for_components(resolved: ResolvedSettings, is_open: Callable[[str], bo
     entry, settings, _ = resolved
     for name, preference in entry.prefers.items():
         if name == "local_epochs" and settings.epsilon:  # DP-SGD draws its minibatches
-            name, preference = "local_steps", preference._replace(value=5)
+            name = "local_steps"
+            preference = preference._replace(value=5)
         if is_open(name) and not callable(preference.value):
             yield name, preference
     feedback = Preference("choco", "such coarse compression of parameters needs error feedback")
