@@ -1,29 +1,25 @@
-"""Reading of users' files, with decompression and detection of the text encoding."""
+"""Reading of users' files, which may be compressed."""
 
 import bz2
 import codecs
 import gzip
-import io
+import json
 import lzma
 import math
 import os
 import zipfile
 import zlib
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from ddjax.errors import InputError, missing_file_error
 
 LARGEST = 2**32  # size limit of a decompressed file, in bytes
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")  # suffixes of compressed files
 _BLOCK = 2**20
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is the beginning of this one
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_OPENERS: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+_ARCHIVES = (".zip", ".xlsx", ".ods")
 _SAVE_ARRAYS = "save its numbers as arrays in a .npz"
 _READ_ERRORS = (OSError, EOFError, RuntimeError, ValueError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
 
@@ -41,32 +37,42 @@ def read_text(path: str, kind: str, encoding: str = "", *, most: int = 0, remedy
     Args:
       path: path of the file.
       kind: expected type of the file, such as `.csv`; used only in error messages.
-      encoding: encoding of the file; empty to detect it from the byte-order mark. A file without a mark is read as
-        UTF-8, unless its zero bytes indicate UTF-16.
+      encoding: encoding of the file; empty for UTF-8, or for the Unicode encoding that its first bytes show.
       most: largest accepted size in bytes; 0 for `LARGEST`.
       remedy: advice for a larger file.
 
     Raises:
       InputError: the file is missing or cannot be read, or is not in this encoding.
     """
-    content = read_content(path, kind, most or LARGEST, remedy)
-    detected = _detect_encoding(content)
+    return _decode(read_content(path, kind, most or LARGEST, remedy), path, kind, encoding)
+
+
+def read_utf8(path: str, kind: str, encoding: str = "") -> bytes:
+    """Return the text of a file as UTF-8 without a byte-order mark; the arguments are those of `read_text`."""
+    content = read_content(path, kind, LARGEST)
+    if content.isascii() and (encoding or json.detect_encoding(content)) == "utf-8":
+        return content
+    return _decode(content, path, kind, encoding).encode().removeprefix(codecs.BOM_UTF8)
+
+
+def _decode(content: bytes, path: str, kind: str, encoding: str) -> str:
+    encoding = encoding or json.detect_encoding(content)  # which reads byte-order marks, in any kind of text
     try:
-        return content.decode(encoding or detected)
+        return content.decode(encoding)
     except LookupError:
         raise InputError(f"unknown encoding {encoding!r}; use utf-8, utf-16, latin-1, cp1252, …") from None
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         raise InputError(
             f"{path} is not a readable {kind}: byte {content[error.start]:#04x} on line {line} is not "
-            f"{(encoding or detected).upper().removesuffix('-SIG')}; "
+            f"{encoding.upper().removesuffix('-SIG')}; "
             + ("set --encoding, for example to cp1252, or " if kind in (".csv", ".txt") else "")
-            + "save the file in UTF-8"
+            + "save the file in UTF-8; a compressed file needs its suffix, such as .gz"
         ) from None
 
 
 def read_content(path: str, kind: str, most: int = 0, remedy: str = _SAVE_ARRAYS) -> bytes:
-    """Return the content of a file, decompressed if it is a gzip, bzip2, xz or zip archive of one file.
+    """Return the content of a file, decompressed if its name ends in one of `COMPRESSED_SUFFIXES`.
 
     Args:
       path: path of the file.
@@ -80,30 +86,26 @@ def read_content(path: str, kind: str, most: int = 0, remedy: str = _SAVE_ARRAYS
     check_not_special_file(path)
     too_large = InputError(f"{path} is larger than {most / 1e9:.2g} GB; {remedy}")
     limit = most or math.inf
-    content = io.BytesIO()
+    blocks = []
+    size = 0
     try:
         file = Path(path).expanduser()
-        if file.stat().st_size > limit:
+        if (stored := file.stat().st_size) > limit:
             raise too_large
         with _open_decompressed(file, path) as stream:
             # `read(most)` would allocate that much at once.
-            while content.tell() <= limit and (block := stream.read(_BLOCK)):
-                content.write(block)
+            while size <= limit and (block := stream.read(max(stored, _BLOCK))):
+                blocks.append(block)
+                size += len(block)
     except FileNotFoundError:
         raise missing_file_error(path) from None
     except InputError:
         raise
     except _READ_ERRORS as error:
         raise InputError(f"{path} is not a readable {kind}: {getattr(error, 'strerror', None) or error}") from None
-    if content.tell() > limit:
+    if size > limit:
         raise too_large
-    return content.getvalue()
-
-
-def as_utf8(content: bytes) -> bytes:
-    """Convert text from its detected Unicode encoding to UTF-8 without a byte-order mark."""
-    encoding = _detect_encoding(content)
-    return content.removeprefix(codecs.BOM_UTF8) if "8" in encoding else content.decode(encoding, "replace").encode()
+    return b"".join(blocks)
 
 
 def first_lines(path: Path, size: int = 2**16) -> str:
@@ -124,34 +126,14 @@ def _read_head(path: Path, size: int) -> tuple[str, bool]:
             content = stream.read(size)
     except _READ_ERRORS:
         return "", True
-    return content.decode(_detect_encoding(content), "replace"), len(content) < size
+    return content.decode(json.detect_encoding(content), "replace"), len(content) < size
 
 
-def _detect_encoding(content: bytes) -> str:
-    """Detect the encoding from the byte-order mark; UTF-16 without a mark is recognized by its zero bytes."""
-    for mark, name in _BYTE_ORDER_MARKS:
-        if content.startswith(mark):
-            return name
-    start = content[:1000]
-    even = start[::2].count(0)
-    odd = start[1::2].count(0)
-    if 4 * max(even, odd) > len(start) > 1 and min(even, odd) == 0:
-        return "utf-16-le" if odd else "utf-16-be"
-    return "utf-8"
-
-
-def _open_decompressed(file: Path, path: str) -> Any:
-    """Open a file for reading, and decompress it if its first bytes identify a compressed format."""
-    with file.open("rb") as stream:
-        start = stream.read(6)
-    if start[:2] == b"\x1f\x8b":
-        return gzip.open(file)
-    if start[:3] == b"BZh":
-        return bz2.open(file)
-    if start == b"\xfd7zXZ\0":
-        return lzma.open(file)
-    if start[:4] != b"PK\x03\x04":
-        return file.open("rb")
+def _open_decompressed(file: Path, path: str) -> IO[bytes]:
+    """Open a file for reading, and decompress it as its suffix says."""
+    suffix = file.suffix.lower()
+    if suffix not in _ARCHIVES:
+        return _OPENERS.get(suffix, open)(file, "rb")
     with zipfile.ZipFile(file) as archive:
         names = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
         if "[Content_Types].xml" in names or "mimetype" in names:

@@ -28,6 +28,8 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     dataset: Any
     target_column: Texts
     ignore_columns: Texts | Sequence[str]
+    keep_columns: Texts | Sequence[str]
+    example_unit: Texts
     input_key: Texts | Sequence[str]
     target_key: Texts
     data_dir: Texts

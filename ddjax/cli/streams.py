@@ -7,22 +7,14 @@ import contextlib
 import errno
 import os
 import sys
-import unicodedata
 from collections.abc import Iterator
 from typing import Any
 
-# Replacements for letters that the encoding of a stream lacks; other letters are escaped as in Python.
-_PLAIN = str.maketrans({"×": "x", "±": "+-", "–": "-", "−": "-", "…": "...", "µ": "u", "→": "->", "‖": "|", "²": "^2"})
-_PLAIN |= str.maketrans({"≤": "<=", "≥": ">=", "≈": "~", "∇": "grad ", "Σ": "sum ", "√": "sqrt ", "λ": "lambda"})
-_PLAIN |= {ord(letter): unicodedata.name(letter).split()[-1].lower() for letter in "αβγδεζηθμρστ"}
-
 
 def write_encodable(stream: Any, text: str) -> None:
-    """Write to a stream, in plainer letters if its encoding, such as the code page 1252, lacks some of the text's."""
-    try:
-        stream.write(text)
-    except UnicodeEncodeError:
-        stream.write(text.translate(_PLAIN).encode(stream.encoding, "backslashreplace").decode(stream.encoding))
+    """Write to a stream; letters that its encoding lacks are escaped as in Python."""
+    encoding = getattr(stream, "encoding", None) or "utf-8"
+    stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
 
 
 class _Stream:

@@ -8,6 +8,7 @@ import numpy as np
 
 from ddjax.backend.memo import compute_once
 from ddjax.data.as_given import check_given_examples, holds_numbers, is_records, read_named_columns
+from ddjax.data.copies import find_copies
 from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.examples import Examples, Splits
@@ -18,14 +19,13 @@ from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.preprocessing.arrays import check_examples, check_inputs, check_targets, convert_inputs, index_owners
 from ddjax.data.preprocessing.audio import choose_length, equalize_lengths
 from ddjax.data.preprocessing.images import decode_images
-from ddjax.data.preprocessing.missing import impute_median
 from ddjax.data.preprocessing.next_tokens import from_documents, from_token_ids
 from ddjax.data.preprocessing.padding import pad_to_longest
-from ddjax.data.preprocessing.sentinels import sentinel_notes
 from ddjax.data.preprocessing.signals import check_channels, fit_signals
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
+from ddjax.data.tabular.cleaning import clean_columns
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.data.tabular.encoding import (
     encode_columns,
@@ -33,10 +33,11 @@ from ddjax.data.tabular.encoding import (
     read_owners,
     read_target,
     refuse_missing_files,
-    target_leak_notes,
+    refuse_target_leaks,
 )
+from ddjax.data.tabular.leaks import find_target_leaks, numbers_the_rows
 from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows, join_texts, plan_joined_texts
-from ddjax.data.tabular.roles import Roles, assign_roles
+from ddjax.data.tabular.roles import Roles, assign_roles, explain_identifiers
 from ddjax.data.tabular.table import Table, concatenate_tables
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
@@ -147,7 +148,7 @@ def _has_labels(table: Table, target: str) -> bool:
     """Return whether the column `target` exists and holds any value that is neither missing nor −1 (unlabeled)."""
     if target not in table.names:
         return False
-    return table.kind(target) != "values" or bool({*table.texts(target, class_names=False)} - {"", "-1"})
+    return table.kind(target) != "values" or bool({*table.encode(target, class_names=False).distinct} - {"", "-1"})
 
 
 def _role_notes(roles: Roles, options: ReadOptions) -> tuple[str, ...]:
@@ -177,30 +178,47 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     test_owner = None
     if owner is not None and len(owner) == table.rows and np.isin(owner[rows:], owner[:rows]).any():
         test_owner = owner[rows:]
-    positions = None
-    if not (len(test) or options.unlabeled):
-        train, test, split_notes, positions = draw_test_rows(rows, path, options, owner)
-        notes += split_notes
     inputs = [] if roles.input else [name for name in roles.remaining if table.kind(name) == "values"]
     refuse_missing_files(table, inputs)
     parsed = parse_columns(table, inputs if options.unlabeled else [target, *inputs], target)
+    numbering = [name for name in inputs if name not in roles.verbatim and numbers_the_rows(parsed[name], rows)]
+    if len(numbering) < len(inputs) and not options.unlabeled:
+        roles = roles._replace(ignored=roles.ignored | {name: explain_identifiers(name) for name in numbering})
+        inputs = [name for name in inputs if name not in numbering]
+        parsed = {name: column for name, column in parsed.items() if name not in numbering}
+    has_classes = options.task == "classification" or target in table.classes
+    verbatim = {*roles.verbatim}
+    if has_classes and target in parsed and parsed[target].kind != "texts":
+        verbatim.add(target)
+    parsed, cleaning_notes = clean_columns(parsed, verbatim)
+    notes += tuple(cleaning_notes)
     y = np.zeros(table.rows, np.int32)
     outputs = 1
     classes = tuple[str, ...]()
+    leaks = list[str]()
     if not options.unlabeled:
         is_folder = roles.input in table.file_names and not table.untyped  # which may be called `null` or `10-19`
         values = read_array(table, target, table.rows) if is_folder else read_target(table, target, parsed[target])
         task = options.task or ("classification" if target in table.classes else "")
-        y, _, outputs, classes, target_notes = read_targets(values, values, (f"{path}: {target!r}",) * 2, task)
+        y, _, outputs, classes, target_notes = read_targets(
+            values, values, (f"{path}: {target!r}",) * 2, task, verbatim=not is_folder
+        )
         classes = _name_classes(path, classes, table.classes.get(target, ()))
         notes += target_notes
         if not classes:
             notes += (*filter(None, [parsed[target].note]),)
-            notes += (*sentinel_notes(f"target {target!r}", values, "remove these rows"),)
+        leaks = find_target_leaks({name: parsed[name] for name in inputs}, parsed[target], y if classes else None)
+    positions = None
+    if not (len(test) or options.unlabeled):
+        features = [np.array(texts, object)] if roles.input else [parsed[name].values for name in inputs]
+        originals = find_copies(features, y) if features else None
+        train, test, split_notes, positions = draw_test_rows(rows, path, options, owner, originals)
+        notes += split_notes
     # `public.fit_table` later keeps the categories of the public rows, which may be the test rows.
     columns, input_notes = fit_columns(table, parsed, roles, np.arange(table.rows) if options.is_private else train)
+    refuse_target_leaks(table, leaks, roles)
     notes += tuple(input_notes)
-    if absent := set(range(len(classes))) - set(np.unique(y[train]).tolist()):
+    if absent := set(range(len(classes))) - set(np.flatnonzero(np.bincount(y[train])).tolist() if classes else ()):
         notes += (
             f"{len(absent)} of the classes {'occur' if len(absent) > 1 else 'occurs'} only in test rows (the first is "
             f"{classes[min(absent)]})",
@@ -218,13 +236,14 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
             f"{path}: there is no column {f'besides {target!r} ' if target else ''}that can be an input"
             + (f" (ignored: {join_names([*roles.ignored])})" if roles.ignored else "")
         )
-    x, category_notes = encode_columns(table, parsed, columns, "test rows")
-    notes += (*category_notes, *(() if options.unlabeled else target_leak_notes(table, parsed, roles, values)))
-    x_train = x.take(train, 0)
-    x_test = x.take(test, 0)
-    masks = (np.isnan(x_train), np.isnan(x_test)) if np.isnan(x).any() else None
-    dataset = impute_median(make(x_train=x_train, x_test=x_test, notes=notes, missing=masks), np.arange(len(train)))
-    return dataset._replace(missing=None) if options.unlabeled else dataset
+    # Without a test set, both parts have all rows.
+    places = np.empty(table.rows, int)
+    places[np.concatenate([train, test])[: table.rows]] = np.arange(table.rows)
+    x, missing, category_notes = encode_columns(table, parsed, columns, places, "test rows")
+    training = slice(len(train))
+    testing = slice(table.rows - len(test), None)
+    masks = None if missing is None or options.unlabeled else (missing[training], missing[testing])
+    return make(x_train=x[training], x_test=x[testing], notes=(*notes, *category_notes), missing=masks)
 
 
 def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, notes: tuple[str, ...]) -> Dataset:
@@ -274,8 +293,9 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     has_test_split = test is not None
     if test is None:
         owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
-        training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner)
         _check_examples(path, train, None, options, keeps_inputs)
+        originals = find_copies([train.x], train.y) if options.needs_test_set else None
+        training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner, originals)
         test = train.select(test_rows)
         train = train.select(training_rows)
         notes = notes + split_notes
@@ -315,7 +335,7 @@ def _choose_recording_length(path: str, train: Examples, test: Examples | None, 
         )
     if test:
         return choose_length(test.x)
-    _, test_rows, _, _ = draw_test_rows(len(train.x), path, options, None)
+    _, test_rows, _, _ = draw_test_rows(len(train.x), path, options)
     return choose_length([train.x[row] for row in test_rows])
 
 

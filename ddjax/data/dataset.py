@@ -25,6 +25,7 @@ class Column(NamedTuple):
       why: reason why the column is ignored (`asked` if the user requested it); empty if the column is used.
       decimal: decimal separator of the numbers; empty if it cannot be inferred from the values.
       form: format of the values if they are dates or numbers with units (see `columns.ParsedColumn`).
+      sentinels: numbers, such as −999, that stand for a missing value in this column.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Column(NamedTuple):
     why: str = ""
     decimal: str = ""
     form: str = ""
+    sentinels: tuple[float, ...] = ()
 
 
 class Raw(NamedTuple):

@@ -1,13 +1,13 @@
 """Targets: class labels with arbitrary names, or regression targets."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ddjax.data.dataset import Dataset
-from ddjax.data.texts import clean_text, decode_utf8, read_numbers
+from ddjax.data.texts import Texts, clean_text, decode_utf8, fold_spellings, is_switch, read_numbers, unify_spellings
 from ddjax.errors import InputError, unknown_name_error
 
 TASKS = ("classification", "regression")
@@ -39,7 +39,9 @@ def check_task(task: str) -> None:
         raise unknown_name_error("task", task, (*TASKS, NEXT_TOKEN))
 
 
-def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], task: str = "") -> Targets:
+def read_targets(
+    train: np.ndarray, test: np.ndarray, names: tuple[str, str], task: str = "", verbatim: bool = False
+) -> Targets:
     """Decide whether the task is classification or regression, and encode classes as the labels 0 to K − 1.
 
     If no task is set, the targets are taken as classes if they are texts, Boolean values, integers or one-hot rows.
@@ -55,10 +57,11 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
       test: test targets `[T, …]` of the same kind.
       names: name of the training targets and name of the test targets, for use in error messages.
       task: `classification` or `regression`; empty to decide from the targets.
+      verbatim: whether texts stay different classes if they differ only in capitalization.
 
     Raises:
       InputError: the targets do not suit the task or have only one value, the classes have fewer than two training
-        examples on average, or the test targets are labelled differently.
+        examples on average, a label such as −1 may mean "unknown", or the test targets are labelled differently.
     """
     check_task(task)
     same = test is train  # as for a table that is divided later
@@ -68,6 +71,11 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
     if numeric and test.dtype.kind == "U":
         raise InputError(f"{names[1]} holds {str(test.flat[0])!r}, but {names[0]} holds numbers")
     notes: list[str] = []
+    if train.dtype.kind == test.dtype.kind == "U" and train.ndim == 1 and not verbatim:
+        texts, changes = unify_spellings(_encode_texts(train))
+        notes += [f"the classes are read with {changes}"] if changes else []
+        train = np.array(texts.distinct)[texts.codes]
+        test = spell_like(test, texts.distinct)
     if train.ndim == 2 and task != "regression" and one_hot(train) and one_hot(test):
         notes.append("one-hot rows are read as classes; to predict them as numbers, use --task=regression")
         train = train.argmax(1)
@@ -103,7 +111,43 @@ def read_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], ta
                     )
                 return _regression_targets(train, test, names, notes)
             notes.append("whole-number targets are read as classes; to predict them as numbers, use --task=regression")
+    if numeric and not task:
+        _refuse_unknown_marks(train, names[0])
     return _classification_targets(train, test, names, notes)
+
+
+def _encode_texts(y: np.ndarray) -> Texts:
+    distinct = np.unique(y)
+    return Texts(distinct.tolist(), np.searchsorted(distinct, y.ravel()))
+
+
+def spell_like(y: np.ndarray, classes: Sequence[str]) -> np.ndarray:
+    """Give texts the spelling of the class that they mean; other labels stay unchanged."""
+    if y.dtype.kind != "U":
+        return y
+    texts = _encode_texts(y)
+    keys = fold_spellings([*classes, *map(clean_text, texts.distinct)])
+    by_key = dict(zip(keys, classes, strict=False))
+    pairs = zip(texts.distinct, keys[len(classes) :], strict=True)
+    spelled = [text if text in classes else by_key.get(key, text) for text, key in pairs]
+    return np.array(spelled, str)[texts.codes].reshape(y.shape)
+
+
+def _refuse_unknown_marks(y: np.ndarray, name: str) -> None:
+    """Raise `InputError` if a usual sign of an unknown class stands beside labels that count from 0 or 1."""
+    values = np.unique(y)
+    if 2 * len(values) > len(y):  # which are no classes
+        return
+    for sign in (-100, -1, 99, 255, 999):
+        labels = values[values != sign]
+        if not (1 < len(labels) < len(values) and labels[0] in (0, 1) and (np.diff(labels) == 1).all()):
+            continue
+        is_scale = values.tolist() == [-1, 0, 1] and 0.1 < np.mean(y == sign) < 0.6  # negative, neutral and positive
+        if not (is_scale or sign == int(labels[-1]) + 1):
+            raise InputError(
+                f"{name} has the label {sign} in {np.sum(y == sign):,} examples; if it marks an unknown class, "
+                "remove these examples, and if it is a class, set --task=classification"
+            )
 
 
 def _clean_targets(y: np.ndarray, name: str) -> np.ndarray:
@@ -113,18 +157,22 @@ def _clean_targets(y: np.ndarray, name: str) -> np.ndarray:
     y = decode_utf8(y, name)
     if y.dtype.kind not in "UT":
         return y
-    texts = [clean_text(str(text)) for text in y.ravel()]
+    written, codes = _encode_texts(y)
+    texts = [*map(clean_text, written)]
+    codes = codes.reshape(y.shape)
     numbers = read_numbers(texts)
-    if not numbers.strange and not numbers.missing.any():
+    if not (numbers.strange | numbers.missing).any():
         try:
             integers = [int(text) for text in texts]
         except ValueError:
-            return numbers.values.reshape(y.shape)
-        return np.array(integers if max(map(abs, integers), default=0) < 2**63 else texts).reshape(y.shape)
-    if numbers.mostly:
-        row = numbers.strange[0] if numbers.strange else int(numbers.missing.argmax())
-        raise InputError(f"{name} holds {texts[row]!r} (row {row}) among numbers; correct this value or remove the row")
-    return np.array(texts).reshape(y.shape)
+            return numbers.values[codes]
+        return np.array(integers if max(map(abs, integers), default=0) < 2**63 else texts)[codes]
+    if (by_row := numbers.take(codes.ravel())).mostly and not is_switch(texts):
+        row = int((by_row.strange if by_row.strange.any() else by_row.missing).argmax())
+        raise InputError(
+            f"{name} holds {texts[codes.flat[row]]!r} (row {row}) among numbers; correct this value or remove the row"
+        )
+    return np.array(texts)[codes]
 
 
 def one_hot(y: np.ndarray) -> bool:
@@ -172,7 +220,8 @@ def _are_rare_classes(labels: np.ndarray, test: np.ndarray, unknown: np.ndarray)
 
 
 def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], notes: list[str]) -> Targets:
-    values, y_train = np.unique(train, return_inverse=True)
+    values = np.unique(train)
+    y_train = np.searchsorted(values, train)
     if len(values) < 2:
         raise InputError(f"{names[0]} holds only one class, {_format_class_name(values[0])}; at least two are needed")
     if 2 * len(values) > len(train):
@@ -191,11 +240,6 @@ def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[st
     class_names = tuple(_format_class_name(value) for value in values)
     if once := np.flatnonzero(np.bincount(y_train) == 1).tolist():
         notes.append(f"classes with a single training example: {join_names([class_names[label] for label in once])}")
-    notes += differ_in_case("classes", class_names)
-    for sign in (-100, -1, 99, 255, 999) if train.dtype.kind in "iuf" else ():  # usual signs of an unknown class
-        labels = values[values != sign]
-        if 1 < len(labels) < len(values) and labels[0] in (0, 1) and labels[-1] - labels[0] == len(labels) - 1:
-            notes.append(f"the label {sign} is read as a class; if it marks unknown classes, remove these examples")
     if train.dtype.kind in "iuf" and not np.array_equal(values, np.arange(len(values))):
         notes.append(f"the labels {join_names(class_names)} are renumbered from 0 to {len(values) - 1}")
     place = np.searchsorted(values, test)
@@ -216,20 +260,6 @@ def check_classes(dataset: Dataset, source: str) -> None:
             f"{source}: no test example has a class of the training examples ({train}); the classes of the test "
             f"examples are {test}; spell the classes the same way in both"
         )
-
-
-def differ_in_case(kind: str, names: Iterable[str]) -> list[str]:
-    """Return a warning for each name that differs from an earlier one only in capitalization.
-
-    `kind` is the plural noun by which the warning refers to the names, such as `classes`.
-    """
-    first: dict[str, str] = {}
-    pairs = ((first.setdefault(name.casefold(), name), name) for name in names)
-    return [
-        f"the {kind} {first_spelling!r} and {spelling!r} differ only in capitalization"
-        for first_spelling, spelling in pairs
-        if first_spelling != spelling
-    ]
 
 
 def _suggest_remedy(y: np.ndarray) -> str:

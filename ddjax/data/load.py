@@ -16,7 +16,7 @@ from ddjax.data.labels import check_classes
 from ddjax.data.limits import report_memory_errors
 from ddjax.data.patterns import is_pattern
 from ddjax.data.preprocessing.resizing import resize_dataset
-from ddjax.data.preprocessing.sentinels import array_notes, refuse_masks
+from ddjax.data.preprocessing.sentinels import check_arrays, refuse_masks
 from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, detect_format, is_leaf
 from ddjax.data.readers.memory import find_object_format, open_objects
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
@@ -90,6 +90,7 @@ def find_dataset(spec: Any) -> DatasetEntry:
         for entry in DATASETS.additions():  # a user's entry is more specific than a guess of ddjax
             if entry.form and entry.recognize(path):
                 return entry
+        _refuse_separate_labels(spec, path)
         if file_format := detect_format(path):
             if file_format in MEDIA:
                 return DATASETS["images"]
@@ -103,6 +104,16 @@ def find_dataset(spec: Any) -> DatasetEntry:
     if standard := _OTHER_NAMES.get(re.sub("[-_ ]", "", spec.lower())):
         raise InputError(f"unknown dataset {spec!r}; did you mean {standard!r}?")
     raise unknown_name_error(DATASETS.kind, spec, [*by_name, *(entry.usage for entry in paths)])
+
+
+def _refuse_separate_labels(spec: str, folder: Path) -> None:
+    """Raise `InputError` if inputs and labels are in files such as `X_train.txt` and `y_train.txt`, as in UCI HAR."""
+    for labels in (*folder.glob("y_train.*"), *folder.glob("train/y_train.*")):
+        if any(labels.parent.glob("[xX]_train.*")):
+            raise InputError(
+                f"{spec} has its labels in a file of their own, {labels.name}; load its files with NumPy, and save "
+                "them in one .npz as x_train, y_train, x_test, y_test and, if there are subjects, owner"
+            )
 
 
 def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
@@ -171,7 +182,7 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
         check_classes(dataset, source)
     if dataset.scaled or dataset.columns or dataset.keeps_inputs:  # no number is missing, or the notes name the columns
         return dataset
-    return dataset._replace(notes=tuple(dict.fromkeys((*dataset.notes, *array_notes(dataset)))))
+    return dataset._replace(notes=tuple(dict.fromkeys((*dataset.notes, *check_arrays(dataset, source)))))
 
 
 def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
@@ -190,6 +201,6 @@ def _find_source(spec: Any) -> Any:
 
 def _normalize_options(options: ReadOptions) -> ReadOptions:
     """Convert column names to strings, because those of a `DataFrame` may be numbers."""
-    names = ("target_column", "ignore_columns", "input_key", "owner_key")
+    names = ("target_column", "ignore_columns", "keep_columns", "input_key", "owner_key")
     texts: dict[str, Any] = {name: str(getattr(options, name)) for name in names}
     return options._replace(**texts)

@@ -5,12 +5,12 @@ from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 import numpy as np
 
+from ddjax.data.copies import hash_rows
 from ddjax.data.dataset import TARGET_FIELDS, Dataset
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
-from ddjax.data.rows import locate_rows
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
 from ddjax.types import Problem
@@ -329,7 +329,6 @@ def collect_notes(
     problem: Problem,
     rows: Rows,
     scaling: Scaling | None,
-    evaluated_on: str,
     sampled: np.ndarray | None,
     unlabeled: np.ndarray | None,
 ) -> Iterator[str]:
@@ -340,7 +339,6 @@ def collect_notes(
       problem: learning problem that was made from `dataset`.
       rows: row numbers of the examples that the problem uses.
       scaling: scaling of the inputs; `None` for token ids.
-      evaluated_on: `test` or `validation`.
       sampled: some training inputs before preprocessing; `None` unless they are an array of measurements.
       unlabeled: inputs of the reference set `[R, …]` before preprocessing, if they come from another dataset; otherwise
         `None`.
@@ -349,12 +347,10 @@ def collect_notes(
     if scaling and sampled is not None:
         yield from reference_notes(scaling, len(rows.reference))
         yield from scale_notes(sampled, dataset.x_test[rows.test[:999]])
-    if unlabeled is not None:
-        contents = {example.tobytes() for example in unlabeled}
-        uses = (("private", dataset.x_train, rows.private), (evaluated_on, dataset.x_test, rows.test))
-        for name, x, places in uses:
-            if common := sum(example.tobytes() in contents for _, example in _iterate_examples(x, places)):
-                yield f"the reference set contains the inputs of {common} of the {len(places)} {name} examples"
+    if unlabeled is not None and (
+        common := np.isin(hash_rows(dataset.x_train)[rows.private], hash_rows(unlabeled)).sum()
+    ):
+        yield f"the reference set contains the inputs of {common} of the {len(rows.private)} private examples"
     if problem.known is not None and (unknown := int((~np.asarray(problem.known).any(0)).sum())):
         yield f"{unknown} of the {len(problem.reference)} reference examples are unknown to all devices"
     labels = dataset.y_train[rows.private]
@@ -374,16 +370,5 @@ def collect_notes(
 
 def _count_duplicates(dataset: Dataset, training: np.ndarray, tests: np.ndarray) -> int:
     """Count the test examples (rows `tests`) whose input and target equal those of an example in rows `training`."""
-
-    def codes(x: Any, y: np.ndarray, rows: np.ndarray) -> Iterator[int]:
-        return (hash((example.tobytes(), y[row].tobytes())) for row, example in _iterate_examples(x, rows))
-
-    test_codes = set(codes(dataset.x_test, dataset.y_test, tests))
-    common = test_codes.intersection(codes(dataset.x_train, dataset.y_train, training))
-    return sum(code in common for code in codes(dataset.x_test, dataset.y_test, tests))
-
-
-def _iterate_examples(x: Any, rows: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
-    """Yield `(row, x[row])` for each row number in `rows`, in no particular order."""
-    for block, places, offsets in locate_rows(x, rows):
-        yield from zip(rows[places], block[offsets], strict=True)
+    tested = hash_rows(dataset.x_test, dataset.y_test)[tests]
+    return int(np.isin(tested, hash_rows(dataset.x_train, dataset.y_train)[training]).sum())

@@ -10,7 +10,7 @@ import numpy as np
 
 from ddjax.backend.remote import find_local_copy
 from ddjax.data.as_given import encode_given_inputs
-from ddjax.data.dataset import Dataset, unlabeled_dataset
+from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import join_names
 from ddjax.data.limits import report_memory_errors
@@ -85,6 +85,9 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     if keys and isinstance(data, Mapping) and keys <= data.keys():
         data = to_numpy({key: data[key] for key in keys}, batched=True)
     with report_memory_errors(_name(data)):
+        takes_texts = fitted.raw.inputs["tokens"] and "documents" not in fitted.raw.inputs
+        if isinstance(data, str | Path) and takes_texts and "next_token" not in fitted.raw.inputs:
+            data = _read_lines(str(data), fitted.raw.columns, options) or data
         splits = _open_splits(data, options) if isinstance(data, str | Path) else open_inputs(data)
         options = options._replace(**splits.options)
         examples, notes = _read_test_split(splits)
@@ -162,7 +165,7 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
         or fitted.inputs.keys() & {"sample_rate", "names", "signals"}
         or dataset.keeps_inputs
     )
-    if lines := _read_lines(spec, dataset, options):
+    if dataset.tokens and not dataset.next_token and (lines := _read_lines(spec, dataset.columns, options)):
         texts = unlabeled_dataset(np.array(lines, object))._replace(**text_attributes(lines, [], options))
         return _adapt_reference(spec, texts, dataset)
     is_folder = _has_text_file_per_example(spec, options)
@@ -181,7 +184,7 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
                 if options.is_private and tabular and isinstance(examples, Table):
                     fitted = fitted.with_categories_of(examples)
                 x, notes, _, missing = fitted.encode(examples, options)
-                masks = (missing, missing[:0]) if missing is not None and missing.any() else None
+                masks = (missing, missing[:0]) if missing is not None else None
                 x = x.astype(dataset.x_train.dtype, copy=False)
                 size = fitted.measure_raw(examples, options)
                 source = {"feature_extractor": {"raw_bytes": size}} if size else {}
@@ -200,15 +203,15 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     return reference
 
 
-def _read_lines(spec: str, dataset: Dataset, options: ReadOptions) -> list[str]:
-    """Return the lines of a `.txt` file, if the devices classify texts and the file is no table with their column."""
+def _read_lines(spec: str, columns: Sequence[Column], options: ReadOptions) -> list[str]:
+    """Return the lines of a `.txt` file, unless it is a table with the column of texts among the training `columns`."""
     is_text_file = find_dataset(spec).form and split_suffix(os.path.basename(spec))[1] == ".txt"
-    if not (is_text_file and dataset.tokens) or dataset.next_token or is_pattern(spec):
+    if not is_text_file or is_pattern(spec):
         return []
     text = read_text(find_local_copy(spec), ".txt", options.encoding)
     lines = [line for line in re.split(r"\r\n?|\n", text) if line.strip()]
     header = {clean_text(name).strip('"').casefold() for name in re.split("[\t,;|]", lines[0])} if lines else set()
-    names = {options.input_key, *(column.name for column in dataset.columns if column.kind == "text")} - {""}
+    names = {options.input_key, *(column.name for column in columns if column.kind == "text")} - {""}
     return [] if header & {*map(str.casefold, names)} else lines
 
 

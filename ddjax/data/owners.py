@@ -10,7 +10,15 @@ from ddjax.ordering import sort_names
 
 def sort_owners(dataset: Dataset) -> Dataset:
     """Renumber the owners in the order of `sort_names`."""
-    names = tuple(sort_names(dataset.owners))
+    return _renumber_owners(dataset, tuple(sort_names(dataset.owners)))
+
+
+def place_owners(dataset: Dataset, nodes: Sequence[str]) -> Dataset:
+    """Renumber the owners in the order of a graph's nodes, if these have the same names."""
+    return _renumber_owners(dataset, tuple(nodes)) if sorted(nodes) == sorted(dataset.owners) else dataset
+
+
+def _renumber_owners(dataset: Dataset, names: tuple[str, ...]) -> Dataset:
     if dataset.owner is None or names == dataset.owners or len({*names}) < len(names):
         return dataset
     place_of = {name: place for place, name in enumerate(names)}

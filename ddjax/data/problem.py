@@ -10,6 +10,7 @@ import numpy as np
 
 from ddjax.backend.placement import as_flat_examples
 from ddjax.data import references
+from ddjax.data.copies import find_copies, gather_copies
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset
 from ddjax.data.load import load_dataset
 from ddjax.data.metadata import Metadata, Rows, collect_notes, describe_owners, describe_problem
@@ -239,6 +240,11 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     order, unlisted, clients = _shuffle_examples(dataset, options, holders, indices_in_file, rng)
     if path:  # the file counts the rows that the data have before the validation examples are removed
         original_rows = np.sort(order[options.validation_examples :])
+    if options.reference_dataset is not None and not keeps_all:
+        held_out = dataset.x_test, dataset.x_train[order[: max(0, options.validation_examples)]]
+        source, source_notes = references.remove_test_inputs(options.reference_dataset, dataset, held_out)
+        options = options._replace(reference_dataset=source)
+        file_notes += source_notes
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples
     _check_privacy(options, dataset, spare)
@@ -301,7 +307,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
                 basis, options.reference_dataset, options.reference_size, reference_rng
             )
     reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
-    parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit)
+    originals = find_copies([dataset.x_train], dataset.y_train) if options.private_test and not options.audit else None
+    parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit, originals)
     private, indices, sizes = index_partition(parts)
     typical = _select_typical_inputs(dataset, reference_inputs[:0] if options.external else reference_inputs, private)
     if public is not None:
@@ -364,7 +371,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         elif public is not None:
             metadata["typical"] = describe_typical(public.x_train[:999], x_scaling, has_names)
     copied = None if options.reference_dataset is None else unlabeled
-    notes = [*collect_notes(dataset, problem, rows, x_scaling, options.evaluate_on, sampled, copied)]
+    notes = [*collect_notes(dataset, problem, rows, x_scaling, sampled, copied)]
     notes += (*file_notes, *lost_notes)
     if copied is not None:
         notes += _compare_reference(copied, options.reference_source or "the reference set", metadata)
@@ -419,6 +426,8 @@ def _shuffle_examples(
       each of them gets one of the `holders` devices.
     """
     order = rng.permutation(len(dataset.x_train))
+    if 0 < options.validation_examples < len(order):
+        order, _ = gather_copies(order, find_copies([dataset.x_train], dataset.y_train), options.validation_examples)
     no_clients = np.zeros(0, int)
     if index_file(options.partition):
         order, unlisted = put_unlisted_first(order, indices_in_file)

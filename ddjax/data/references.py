@@ -1,13 +1,15 @@
 """Construction of the reference set (the public dataset) from the training data, another dataset or noise."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import jax
 import numpy as np
 
+from ddjax.data.copies import has_few_possible_inputs, hash_rows
 from ddjax.data.dataset import Dataset
+from ddjax.data.partitioning.validation import remove_examples
 from ddjax.data.preprocessing.missing import fill_missing
-from ddjax.data.rows import iterate_blocks
+from ddjax.data.rows import Streamed, iterate_blocks
 from ddjax.errors import InputError, check_number, unknown_name_error
 
 
@@ -80,13 +82,7 @@ def draw_external_reference(
     x = dataset.x_train
     if source is not None:
         rows = rng.permutation(len(source.x_train))[:size]
-        inputs = source.x_train[rows].astype(x.dtype, copy=False)
-        if source.missing is not None and not len(source.x_test):  # see `new_examples.read_reference`
-            inputs = fill_missing(inputs, source.missing[0][rows], dataset.columns)
-        if dataset.tokens:
-            inputs = inputs[:, : x.shape[1]]
-            inputs = np.pad(inputs, ((0, 0), (0, x.shape[1] - inputs.shape[1])))
-        return inputs
+        return _convert_inputs(source.x_train[rows], rows, source, dataset)
     if dataset.tokens:
         return rng.choice(x.ravel(), (size, *x.shape[1:]))
     x = np.asarray(x)
@@ -95,6 +91,47 @@ def draw_external_reference(
     if x.dtype.kind in "iu":
         values = np.clip(np.round(values), x.min(axis), x.max(axis))
     return values.astype(x.dtype)
+
+
+def _convert_inputs(inputs: np.ndarray, rows: np.ndarray | slice, source: Dataset, dataset: Dataset) -> np.ndarray:
+    """Give the `inputs` in these `rows` of `source` the dtype, the medians and the length of the dataset's inputs."""
+    x = dataset.x_train
+    inputs = inputs.astype(x.dtype, copy=False)
+    if source.missing is not None and not len(source.x_test):  # see `new_examples.read_reference`
+        inputs = fill_missing(inputs, source.missing[0][rows], dataset.columns)
+    if dataset.tokens:
+        inputs = inputs[:, : x.shape[1]]
+        inputs = np.pad(inputs, ((0, 0), (0, x.shape[1] - inputs.shape[1])))
+    return inputs
+
+
+def remove_test_inputs(
+    source: Dataset, dataset: Dataset, held_out: Sequence[np.ndarray]
+) -> tuple[Dataset, tuple[str, ...]]:
+    """Remove from the `source` of a reference set the inputs that are `held_out` of a dataset; also return a note.
+
+    Raises:
+      InputError: no input remains.
+    """
+    x = dataset.x_train
+    is_alike = source.x_train.shape[1:] == x.shape[1:] or (source.tokens and dataset.tokens)
+    if not is_alike or source.x_train.dtype.kind != x.dtype.kind:
+        return source, ()
+
+    def convert_blocks() -> Iterator[np.ndarray]:
+        start = 0
+        for block in iterate_blocks(source.x_train):
+            yield _convert_inputs(block, slice(start, start + len(block)), source, dataset)
+            start += len(block)
+
+    inputs = Streamed((len(source.x_train), *x.shape[1:]), x.dtype, convert_blocks)
+    rows = np.flatnonzero(np.isin(hash_rows(inputs), np.concatenate([*map(hash_rows, held_out)])))
+    if not len(rows) or has_few_possible_inputs([x]):
+        return source, ()
+    if len(rows) == len(inputs):
+        raise InputError("the --reference_dataset consists of test or validation inputs; give other examples")
+    note = f"the reference set leaves out {len(rows):,} examples of its source, which are test or validation inputs"
+    return remove_examples(source, rows)[0], (note,)
 
 
 def known_by_device(devices: int, size: int, share: float, rng: np.random.Generator) -> jax.Array | None:

@@ -53,6 +53,8 @@ class ReadOptions(NamedTuple):
       file_medium: `texts` or `signals`, if each training example was such a text file; otherwise empty.
       is_private: whether the run has differential privacy, so that no training example may determine a length.
       ignore_channels: names of columns in files of signals that are not inputs; it follows from `ignore_columns`.
+      keep_columns: names of columns that are taken as they are written, joined by `+`.
+      example_unit: `row` or `file`, which says what an example is in files of numbers; empty to decide from the files.
     """
 
     seed: int = 0
@@ -87,6 +89,8 @@ class ReadOptions(NamedTuple):
     file_medium: str = ""
     ignore_channels: str = ""
     is_private: bool = False
+    keep_columns: str = ""
+    example_unit: str = ""
 
     @property
     def image_sides(self) -> tuple[int, ...]:

@@ -1,9 +1,10 @@
 """Normalization of the strings in a data file, and their parsing as numbers."""
 
+import itertools
 import math
 import re
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -25,8 +26,37 @@ _WRITTEN = {
     for decimal, grouping in ((".", ","), (",", "."))
 }
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,]\d{3})+")  # 1.234 is 1234 where the comma is the decimal sign
+_SWITCH = {"0": "false", "1": "true", "false": "false", "true": "true"}
+_MOST_LETTERS = 5  # more single letters are an alphabet, in which `a` and `A` differ
 _INVISIBLE = dict.fromkeys(map(ord, "\u200b\u200c\u200d\u2060\ufeff"))
 _MINUS = dict.fromkeys(map(ord, "−–﹣－"), "-")  # as spreadsheets and typesetters write it
+
+
+class Texts(NamedTuple):
+    """A column of texts, which stores each different text once.
+
+    Attributes:
+      distinct: the different texts, normalized by `clean_text`.
+      codes: position in `distinct` of each row's text, `[M]`.
+    """
+
+    distinct: list[str]
+    codes: np.ndarray
+
+    def merge(self, replacements: Sequence[str]) -> "Texts":
+        """Replace each distinct text; texts that become equal get one code."""
+        places = {text: place for place, text in enumerate(dict.fromkeys(replacements))}
+        if len(places) == len(replacements):
+            return Texts([*replacements], self.codes)
+        return Texts([*places], np.array([places[text] for text in replacements], np.int32)[self.codes])
+
+    def count_rows(self) -> np.ndarray:
+        """Return the number of rows of each distinct text."""
+        return np.bincount(self.codes, minlength=len(self.distinct))
+
+    def tolist(self) -> list[str]:
+        """Return the text of each row."""
+        return np.array(self.distinct, object)[self.codes].tolist()
 
 
 class Numbers(NamedTuple):
@@ -35,22 +65,31 @@ class Numbers(NamedTuple):
     Attributes:
       values: numbers `[M]` float64; NaN where the text is not a number.
       missing: whether each text marks a missing value, as `NA` does, `[M]` bool.
-      strange: positions of the texts that are neither numbers nor markers of a missing value.
-      like: number of `strange` texts that look like numbers, such as `34%`.
+      strange: whether each text is neither a number nor such a mark, `[M]` bool.
+      like: whether each text is `strange`, but looks like a number, as `34%` does, `[M]` bool.
       decimal: the decimal separator, a point or a comma; empty if it cannot be inferred from the texts.
     """
 
     values: np.ndarray
     missing: np.ndarray
-    strange: list[int]
-    like: int
+    strange: np.ndarray
+    like: np.ndarray
     decimal: str = ""
+
+    @classmethod
+    def from_values(cls, values: np.ndarray, decimal: str = "") -> "Numbers":
+        """Describe numbers `[M]` in which NaN is a missing value."""
+        nothing = np.zeros(len(values), bool)
+        return cls(values, np.isnan(values), nothing, nothing, decimal)
 
     @property
     def mostly(self) -> bool:
         """Whether more than half of the texts that are not missing are numbers or look like numbers."""
-        count = (~self.missing).sum()
-        return bool(count) and 2 * (count - len(self.strange) + self.like) > count
+        return 2 * np.count_nonzero(self.strange & ~self.like) < np.count_nonzero(~self.missing)
+
+    def take(self, rows: np.ndarray) -> "Numbers":
+        """Select these rows, which may repeat."""
+        return Numbers(self.values[rows], self.missing[rows], self.strange[rows], self.like[rows], self.decimal)
 
 
 def clean_text(text: str) -> str:
@@ -58,6 +97,35 @@ def clean_text(text: str) -> str:
     if not text.isascii():
         text = unicodedata.normalize("NFC", text.translate(_INVISIBLE))
     return " ".join(text.split())
+
+
+def is_switch(texts: Iterable[str]) -> bool:
+    """Return whether all texts are 0, 1, true or false."""
+    return all(text.casefold() in _SWITCH for text in texts)
+
+
+def fold_spellings(texts: Sequence[str]) -> list[str]:
+    """Return keys that are equal for the spellings of one value: `Yes` and `yes`, or `0` and `false`."""
+    keys = [text.casefold() for text in texts]
+    words = {*itertools.compress(keys, ~no_text(texts))}
+    if is_switch(words):
+        return [_SWITCH.get(key, key) for key in keys]
+    if sum(len(word) == 1 for word in words) > _MOST_LETTERS:
+        return [text if len(key) == 1 else key for text, key in zip(texts, keys, strict=True)]
+    return keys
+
+
+def unify_spellings(texts: Texts) -> tuple[Texts, str]:
+    """Give each value its most frequent spelling, and words rather than digits; also say what has changed."""
+    keys = fold_spellings(texts.distinct)
+    if len({*keys}) == len(keys):
+        return texts, ""
+    spellings = zip(map(str.isdecimal, texts.distinct), -texts.count_rows(), texts.distinct, keys, strict=True)
+    chosen = {key: text for *_, text, key in sorted(spellings, reverse=True)}
+    changes = [
+        f"{text!r} as {chosen[key]!r}" for text, key in zip(texts.distinct, keys, strict=True) if text != chosen[key]
+    ]
+    return texts.merge([chosen[key] for key in keys]), " and ".join(changes[:3]) + (", …" if changes[3:] else "")
 
 
 def quote_text(text: str) -> str:
@@ -82,8 +150,7 @@ def no_text(texts: Sequence[str]) -> np.ndarray:
 
     The texts must have been normalized by `clean_text`.
     """
-    signs = {text for text in set(texts) if _NO_TEXT.fullmatch(text)}
-    return np.array([text in signs for text in texts], bool)
+    return np.array([bool(_NO_TEXT.fullmatch(text)) for text in texts], bool)
 
 
 def _parse_plain_numbers(texts: Sequence[str]) -> np.ndarray | None:
@@ -105,35 +172,31 @@ def read_numbers(texts: Sequence[str], decimal: str = "") -> Numbers:
         unparsable (see `Numbers.strange`).
     """
     if (plain := None if decimal == "," else _parse_plain_numbers(texts)) is not None:
-        return Numbers(plain, np.zeros(len(texts), bool), [], 0, "" if _has_thousands_separators(texts) else ".")
+        return Numbers.from_values(plain, "" if may_group_thousands(texts) else ".")
     point = _parse_numbers(texts, decimal or ".")
     if decimal or not any("," in text or text.count(".") > 1 for text in texts):
-        return point if decimal or not _has_thousands_separators(texts) else point._replace(decimal="")
+        return point if decimal or not may_group_thousands(texts) else point._replace(decimal="")
     comma = _parse_numbers(texts, ",")
-    if len(point.strange) != len(comma.strange):
-        return min(point, comma, key=lambda numbers: len(numbers.strange))
-    differ = np.flatnonzero(~np.isclose(point.values, comma.values, rtol=0, atol=0, equal_nan=True)).tolist()
-    unsure = [row for row in differ if "," in texts[row]]
-    strange = sorted({*point.strange, *unsure})
-    return point._replace(strange=strange, like=point.like + len(unsure), decimal="")
+    if point.strange.sum() != comma.strange.sum():
+        return min(point, comma, key=lambda numbers: numbers.strange.sum())
+    differ = ~np.isclose(point.values, comma.values, rtol=0, atol=0, equal_nan=True)
+    unsure = differ & np.array(["," in text for text in texts])
+    return point._replace(strange=point.strange | unsure, like=point.like | unsure, decimal="")
 
 
-def _has_thousands_separators(texts: Sequence[str]) -> bool:
+def may_group_thousands(texts: Iterable[str]) -> bool:
     """Return whether all points and commas in the texts could be thousands separators, as in `1.234`."""
-    joined = "".join(texts)
-    marked = "." in joined or "," in joined  # a quick look, because most columns have whole numbers
-    return not marked or all(_GROUPED.fullmatch(text) for text in texts if "." in text or "," in text)
+    return all(_GROUPED.fullmatch(text) for text in texts if "." in text or "," in text)
 
 
 def _parse_numbers(texts: Sequence[str], decimal: str) -> Numbers:
-    """Read texts as numbers with a given decimal separator; each distinct text is read once."""
-    meanings = {text: _parse_number(text, decimal) for text in set(texts)}
-    read = [meanings[text] for text in texts]
+    read = [_parse_number(text, decimal) for text in texts]
     values = np.array(read, float)
     missing = np.array([value is None for value in read], bool)
-    strange = np.flatnonzero(np.isnan(values) & ~missing).tolist()
-    like = {text for text, value in meanings.items() if value != value and _LIKE_A_NUMBER.fullmatch(text)}  # NaN
-    return Numbers(values, missing, strange, sum(texts[row] in like for row in strange), decimal)
+    strange = np.isnan(values) & ~missing
+    like = strange.copy()
+    like[strange] = [bool(_LIKE_A_NUMBER.fullmatch(text)) for text in itertools.compress(texts, strange)]
+    return Numbers(values, missing, strange, like, decimal)
 
 
 def _parse_number(text: str, decimal: str) -> float | None:

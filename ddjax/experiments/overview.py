@@ -133,14 +133,9 @@ def describe_default_rate(experiment: Experiment) -> list[str]:
 
 
 def describe_graph_notes(experiment: Experiment) -> list[str]:
-    """Return lines that say how the graph was read or drawn, and whether an owner has missed its namesake node."""
+    """Return a line that says how the graph was read or drawn, if that may be unexpected."""
     graph = experiment.topology
-    notes = [graph.note] if graph.note else []
-    owners = records.device_owners(experiment)
-    if {*owners} == {*graph.nodes} and owners != [*graph.nodes]:
-        owner, node = next(pair for pair in zip(owners, graph.nodes, strict=True) if pair[0] != pair[1])
-        notes.append(f"warning: the owner {owner!r} is on the node {node!r}; list the clients in sorted order")
-    return [f"note       {graph.name}: {note}" for note in notes]
+    return [f"note       {graph.name}: {graph.note}"] if graph.note else []
 
 
 def _describe_distillation_weight(experiment: Experiment) -> str:
@@ -416,8 +411,9 @@ def _describe_inputs(metadata: Metadata) -> list[str]:
     elif scaling["how"] == "whole":
         scale = f"standardized as a whole: mean {scaling['offset']:.4g}, standard deviation {scaling['scale']:.4g}"
     else:
-        ranged = scaling["kinds"].count("range")
-        scale = "standardized by column" + (f" ({ranged} by their range)" if ranged else "")
+        counts = {kind: scaling["kinds"].count(kind) for kind in ("range", "logarithm")}
+        exceptions = ", ".join(f"{count} by their {kind}" for kind, count in counts.items() if count)
+        scale = "standardized by column" + (f" ({exceptions})" if exceptions else "")
     if not columns:
         return [f"inputs     {shape} numbers ({inputs['dtype']}), {scale}"]
     kinds = {kind: [column for column in columns if column["kind"] == kind] for kind in ("number", "category")}

@@ -41,7 +41,7 @@ from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table, build_tables
 from ddjax.reports.targets import LACKS_EVALUATIONS, lacks_evaluations
 from ddjax.reports.variables import MODEL, parse_where, promote_to_settings, select_runs, split_by_model
-from ddjax.sweeps.tables import csv_text
+from ddjax.sweeps.tables import frame_to_csv
 
 
 class Report:
@@ -305,7 +305,7 @@ class Report:
             "report.html": render_page(sweep, curves, self._summary, content),
             "table.tex": comparison.latex(),
             "table.md": comparison.markdown(),
-            "table.csv": csv_text(self.table(**options, numbers=True)),
+            "table.csv": frame_to_csv(self.table(**options, numbers=True)),
         }
         files |= {f"{name}.tex": part.latex() for name, part in parts.items()}
         files |= {f"{panel.name}.{end}": data for panel, drawing in drawings for end, data in drawing.files.items()}

@@ -16,7 +16,7 @@ from ddjax.experiments.migration.corrections import Job, describe_errors, examin
 from ddjax.experiments.migration.names import rename_columns
 from ddjax.experiments.options.grids import FORMULAS, parse_formulas
 from ddjax.experiments.storage.code_changes import list_recorded_digests
-from ddjax.experiments.storage.files import find_newest
+from ddjax.experiments.storage.files import find_newest, unescape_formula
 from ddjax.experiments.storage.trace_changes import TRACES
 from ddjax.sweeps.stored_code import list_present_code
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs
@@ -233,6 +233,7 @@ def _parse_texts(file: IO[str]) -> pd.DataFrame:
         raise ValueError("a spreadsheet program saved it with semicolons")
     if any(len(row) != len(head) for row in rows):  # pandas would pad the row
         raise ValueError("a row is truncated")
+    rows = [[*map(unescape_formula, row)] if "“" in "".join(row) else row for row in rows]
     return pd.DataFrame(rows, columns=head, dtype=str)
 
 

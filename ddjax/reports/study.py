@@ -27,7 +27,7 @@ from ddjax.studies.runs import CONDITIONS, RunTable
 from ddjax.studies.settings import COSTS, StudySettings
 from ddjax.studies.wording import find_fit
 from ddjax.sweeps.statistics import confidence_interval
-from ddjax.sweeps.tables import csv_text
+from ddjax.sweeps.tables import frame_to_csv
 
 _ERRORS = {
     "suboptimality": "suboptimality",
@@ -329,9 +329,9 @@ def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], 
     study = Study(curves, settings, summary)
     cost = settings.cost
     figures = {}
-    write_atomically(folder / "runs.csv", csv_text(study.runs))
+    write_atomically(folder / "runs.csv", frame_to_csv(study.runs))
     exponents = study.exponents()
-    write_atomically(folder / "exponents.csv", csv_text(exponents))
+    write_atomically(folder / "exponents.csv", frame_to_csv(exponents))
     write_atomically(folder / "table.tex", study.latex())
     for name in [study._error] if settings.target_error or cost == "rounds" else _ERRORS:
         with contextlib.suppress(InputError):  # no run has this error

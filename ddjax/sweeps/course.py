@@ -60,7 +60,7 @@ from ddjax.sweeps.schedule import BatchQueue
 from ddjax.sweeps.shards import Shard
 from ddjax.sweeps.store import Store
 from ddjax.sweeps.stored_plan import read_plan
-from ddjax.sweeps.tables import csv_text
+from ddjax.sweeps.tables import frame_to_csv
 from ddjax.sweeps.training_job import TrainingJob
 from ddjax.sweeps.worker import Job
 
@@ -293,7 +293,7 @@ def select(
     reporter.say(f"selected settings on the test set, written to {locate(path)}")
     tests = selection.plan_test_runs(choices, seeds)
     selected = selection.selection_table(choices)
-    tables = {"selection.csv": csv_text(selected)}  # a report on the first test runs needs it
+    tables = {"selection.csv": frame_to_csv(selected)}  # a report on the first test runs needs it
     code, store = execute(tests, path, command_line, settings, context, " for the test runs", tables=tables)
     if waiting := store.count_waiting():
         reporter.warn(
@@ -305,7 +305,7 @@ def select(
     choices = [choice._replace(stored_names=stored_names) for choice in choices]
     evaluations = store.read_results()
     results = selection.test_table(choices, seeds, evaluations, column)
-    store.write_files({"tested.csv": csv_text(results)})
+    store.write_files({"tested.csv": frame_to_csv(results)})
     store.write_files(draw_frontier(results, selection.metric_of(column, evaluations.columns)))
     reporter.say(f"\nselected settings, with their {column} on the validation set:")
     reporter.say(selection.format_full_run_rows(selected))

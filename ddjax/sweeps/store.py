@@ -50,7 +50,7 @@ from ddjax.sweeps.plan import SweepRun, hashed_run_name, split_copy
 from ddjax.sweeps.portable_names import adopt_planned_values, name_for_job_array
 from ddjax.sweeps.stored_code import StoredCode
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs, read_plan
-from ddjax.sweeps.tables import Poll, Results, csv_text, read_tables
+from ddjax.sweeps.tables import Poll, Results, frame_to_csv, read_tables
 from ddjax.version import FORMAT, REVISION
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
@@ -498,7 +498,7 @@ class Store:
             shares |= dict.fromkeys(self._executed, overhead() / max(len(self._executed), 1))
             timings["seconds_overhead"] = timings["cell"].map(shares).astype(float).round(5)
             self._write_results(results, poll)
-            self.write_files({"failures.csv": csv_text(failures), "timings.csv": csv_text(timings)})
+            self.write_files({"failures.csv": frame_to_csv(failures), "timings.csv": frame_to_csv(timings)})
             if not self._refresh(_RESULTS, patient) or before == self._list_ended():
                 return failures
 

@@ -5,7 +5,6 @@ import io
 import itertools
 import json
 import math
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -17,6 +16,7 @@ from ddjax.backend.checksums import find_damage
 from ddjax.errors import InputError
 from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.settings import Settings
+from ddjax.experiments.storage.files import escape_formula
 
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
@@ -49,19 +49,19 @@ class Results(NamedTuple):
         return pd.concat([part.reset_index(drop=True) for part in parts], axis=1)
 
     def to_csv(self) -> str:
-        """Return what `csv_text` makes of the whole table."""
+        """Return what `frame_to_csv` makes of the whole table."""
         buffer = io.BytesIO()
         self.write_csv(buffer)
         return buffer.getvalue().decode()
 
     def write_csv(self, file: BinaryIO, poll: Poll = lambda: None) -> None:
         """Write the text of `to_csv`; the settings of each run are formatted once."""
-        file.write(csv_text(self.to_frame(slice(0))).encode())
+        file.write(frame_to_csv(self.to_frame(slice(0))).encode())
         for rows in self._divide_rows(poll):
             positions, places = np.unique(self.owners[rows], return_inverse=True)
             runs = self.runs.take(positions)
             marked = pd.concat([runs, pd.Series(_END, runs.index, name=_END)], axis=1)
-            _, *settings = csv_text(marked).split(f",{_END}\n")
+            _, *settings = frame_to_csv(marked).split(f",{_END}\n")
             columns = [[settings[place] for place in places.tolist()]]
             columns += [_format_numbers(column.to_numpy()) for _, column in self.metrics[rows].items()]
             file.write("".join(",".join(row) + "\n" for row in zip(*columns, strict=True)).encode())
@@ -192,26 +192,13 @@ def _read_reason(path: Path) -> str | None:
         return f"unknown, because failed/{path.name} is damaged"
 
 
-def csv_text(table: pd.DataFrame) -> str:
-    """Format a table as CSV, escaping texts such as `=SUM(A1)` so that spreadsheets do not evaluate them.
-
-    Such a text is quoted and preceded by a space. `pandas.read_csv(path, skipinitialspace=True)` returns the text
-    unchanged.
-    """
-    marked = table.copy(deep=False)
+def frame_to_csv(table: pd.DataFrame) -> str:
+    """Format a table as CSV, with `escape_formula` for its texts."""
+    escaped = table.copy(deep=False)
     for name in table.select_dtypes(["object", "string"]):
-        formulas = [text for text in table[name].unique() if isinstance(text, str) and _looks_like_formula(text)]
-        if formulas:
-            marked[name] = table[name].replace({text: f"\x02{text}\x02" for text in formulas})
-    return re.sub('"?\x02(.*?)\x02"?', r' "\1"', marked.to_csv(index=False, lineterminator="\n"), flags=re.DOTALL)
-
-
-def _looks_like_formula(text: str) -> bool:
-    """Return whether a spreadsheet would take a text for a formula."""
-    try:
-        return text.lstrip()[:1] in tuple("=+-@") and math.isnan(float(text))
-    except ValueError:
-        return True
+        if formulas := [text for text in table[name].dropna().unique() if escape_formula(text) is not text]:
+            escaped[name] = table[name].replace({text: escape_formula(text) for text in formulas})
+    return escaped.to_csv(index=False, lineterminator="\n")
 
 
 def _build_typed_table(rows: list[dict[str, Any]], *names: str) -> pd.DataFrame:

@@ -1,18 +1,15 @@
 """Imitations of Windows, of a TPU and of a notebook."""
 
 import asyncio
-import errno
 import os
 import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
 
-import filelock
 import jax
 import pytest
 
-from ddjax import InputError
 from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.flags import parse_command_line
 from ddjax.experiments.storage.files import FolderLock
@@ -37,23 +34,15 @@ def test_a_run_and_a_study_need_neither_unix_nor_unicode():
     environment = os.environ | {"PYTHONIOENCODING": "cp1252"}
     done = subprocess.run([sys.executable, "-c", WITHOUT_UNIX], env=environment, capture_output=True, timeout=600)
     assert done.returncode == 0, done.stderr.decode("cp1252")
-    assert b"zeta^2" in done.stdout
+    assert rb"\u03b6" in done.stdout
 
 
 def test_a_folder_is_released_where_an_open_file_cannot_be_removed(tmp_path, monkeypatch):
     lock, unlink = FolderLock(str(tmp_path / "run"), ""), Path.unlink
     refuse = mock.Mock(side_effect=PermissionError)
-    monkeypatch.setattr(Path, "unlink", lambda path: unlink(path) if lock._file.closed else refuse())
+    monkeypatch.setattr(Path, "unlink", lambda path, **_: unlink(path) if not lock._lock.is_locked else refuse())
     lock.release()
     assert not [*tmp_path.iterdir()]
-
-
-def test_without_locks_the_file_itself_keeps_a_second_run_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(filelock, "lock_descriptor", mock.Mock(side_effect=OSError(errno.ENOSYS, "no locks")))
-    lock = FolderLock(str(tmp_path), "")
-    with pytest.raises(InputError, match="may be in use"):
-        FolderLock(str(tmp_path), "")
-    lock.release()
 
 
 @pytest.mark.parametrize(("backend", "precision"), [("gpu", "float64"), ("tpu", "float32")])

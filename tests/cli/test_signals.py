@@ -52,7 +52,7 @@ def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
     (out,) = (folder / "runs").iterdir()
     resume = [*LONG, "--resume", f"--output_dir={out}"]
     assert call(*resume) == 2
-    assert f"is in use by process {process.pid}" in capsys.readouterr().err
+    assert "is in use by another process" in capsys.readouterr().err
     process.kill()
     printed, error = process.communicate()
     assert "4 x linear" in printed

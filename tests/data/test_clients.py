@@ -44,6 +44,7 @@ def test_no_client_vanishes(form, seed):
     if form == "table":
         table = pd.DataFrame(X).assign(y=Y, site=np.repeat(range(12), [*map(len, parts)]))
         settings = {"dataset": table, "target_column": "y", "partition": "natural:site", "devices": 12}
+        settings["keep_columns"] = "0"
     problem, _ = prepare(**settings, validation_examples=20, seed=seed)
     assert_within(problem, parts)
     assert (len(problem.y_test), len(problem.reference), len(problem.y)) == (24, 19, 57)
@@ -59,7 +60,11 @@ def test_a_client_without_examples_is_named():
 def test_indices_count_the_rows_of_the_file(form, seed, tmp_path):
     parts = [part[:25].tolist() for part in THIRDS]
     (tmp_path / "split.json").write_text(json.dumps(parts), "utf-8")
-    data = {"dataset": (X, Y)} if form == "arrays" else {"dataset": pd.DataFrame(X).assign(y=Y), "target_column": "y"}
+    data = (
+        {"dataset": (X, Y)}
+        if form == "arrays"
+        else {"dataset": pd.DataFrame(X).assign(y=Y), "target_column": "y", "keep_columns": "0"}
+    )
     problem, _ = prepare(**data, devices=3, partition=f"indices:{tmp_path}/split.json", seed=seed)
     assert held(problem) == [{*part} for part in parts]
 
@@ -112,7 +117,7 @@ def test_a_list_of_examples_is_one_dataset():
 
 
 def test_a_table_beside_its_targets_may_have_categories():
-    table = pd.DataFrame({"row": X[:, 0], "smoker": np.where(Y, "yes", "no")})
+    table = pd.DataFrame({"size": X[:, 0] / 7, "smoker": np.where(Y, "yes", "no")})
     assert prepare(dataset=(table, pd.Series(ROWS % 2)), devices=2)[0].x.shape[1] == 3
 
 

@@ -319,9 +319,9 @@ def test_csv_of_labels(tmp_path):
         ("a,b", [(None, i) for i in range(9)], "a", "column 'a' has no value"),
         (
             "a,b",
-            [(i if i != 2 else "inf", i) for i in range(9)],
+            [(i if i != 2 else "1e200", i) for i in range(9)],
             "b",
-            "column 'a' holds 'inf' on line 4, which is beyond 1e+100",
+            "column 'a' holds '1e200' on line 4, which is beyond 1e+100",
         ),
         ("a", range(9), "a", "no column besides 'a'"),
         ("a,b", [(i, 7) for i in range(9)], "b", "'b' has only one value"),
@@ -446,7 +446,7 @@ def test_dirichlet_equals_a_loop_that_draws_one_example_at_a_time(alpha, total):
     [
         *(("0 1 3", "0 1 2 3", True), ("0 1 2", "0 1 2 3", True), ("ant cow dog", "ant bee cow dog", True)),
         *(("0 1 2", "1 2 3", False), ("0 1 2", "0 1 2 255", False), ("0 1 2", "-1 0 1 2", False)),
-        ("ant cow dog", "ant Cow cow dog", False),
+        ("ant cow dog", "ant cow. cow dog", False),
     ],
 )
 def test_a_rare_class_may_be_only_in_the_test_set_but_another_labelling_may_not(train, test, accepted):

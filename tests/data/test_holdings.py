@@ -226,11 +226,12 @@ def test_other_reference_data_are_looked_at():
     notes = made(dataset, reference_dataset=small(), reference_source="it.npz", reference_size=90).facts["notes"]
     assert "the reference set contains the inputs of 90 of the 90 private examples" in notes
     tests = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
-    notes = made(dataset, reference_dataset=tests, reference_source="it.npz").facts["notes"]
-    assert "the reference set contains the inputs of 20 of the 20 test examples" in notes
-    held_out = {"validation_examples": 15, "evaluate_on": "validation", "reference_size": 90}
-    notes = made(dataset, reference_dataset=small(), reference_source="it.npz", **held_out).facts["notes"]
-    assert "the reference set contains the inputs of 15 of the 15 validation examples" in notes
+    with pytest.raises(InputError, match="consists of test or validation inputs"):
+        made(dataset, reference_dataset=tests, reference_source="it.npz")
+    held_out = {"validation_examples": 15, "evaluate_on": "validation", "reference_size": 75}
+    problem, metadata = made(dataset, reference_dataset=small(), reference_source="it.npz", **held_out)
+    assert "the reference set leaves out 15 examples of its source" in " ".join(metadata["notes"])
+    assert not (problem.reference[:, None] == problem.x_test).reshape(75, 15, -1).all(2).any()
     pixels, wide = (
         dataset._replace(x_train=np.full((90, 4, 6), 9, kind), x_test=np.full((20, 4, 6), 9, kind), scaled=False)
         for kind in (np.uint8, np.uint16)
@@ -257,7 +258,7 @@ def test_a_table_of_reference_data_has_the_columns_that_devices_have(tmp_path, h
     """Targets and owners may be missing; columns and categories are matched by name."""
     here, there = tmp_path / "here.csv", tmp_path / "there.csv"
     here.write_text(
-        "owner,age,city,label\n" + "".join(f"{i % 4},{i},{'xy'[i % 2]},{i % 3}\n" for i in range(90)), "utf-8"
+        "owner,age,city,label\n" + "".join(f"{i % 4},{i}.5,{'xy'[i % 2]},{i % 3}\n" for i in range(90)), "utf-8"
     )
     with there.open("w", encoding="utf-8") as file:
         print(head, file=file)

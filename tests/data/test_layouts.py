@@ -140,11 +140,13 @@ def test_the_printed_pattern_gives_the_same_dataset(name):
     np.testing.assert_equal((*again[:4], again.owner), (*data[:4], data.owner))
 
 
-def test_an_ambiguous_folder_gives_both_patterns():
+def test_an_ambiguous_folder_needs_a_level_or_owners():
     write_images("{c}/indoor/{n}.png", TRAIN)
     write_images("{c}/outdoor/{n}.png", TEST)
-    patterns = find_patterns(*load_dataset("d").notes)
-    assert [load_dataset(pattern).classes for pattern in patterns] == [("indoor", "outdoor"), CLASSES]
+    with pytest.raises(InputError, match=r"--target_column=1 \(ant, .* or --target_column=2 \(indoor, outdoor"):
+        load_dataset("d")
+    assert [load_dataset("d", target_column=level).classes for level in (1, 2)] == [CLASSES, ("indoor", "outdoor")]
+    assert load_dataset("d", partition="natural", devices=3).owners == CLASSES
 
 
 @pytest.mark.parametrize(
@@ -246,7 +248,7 @@ def test_files_of_numbers_are_signals(suffix, options):
 def test_a_file_of_numbers_per_client_is_a_table():
     write_rows("client_1/data.txt", "", "{n} 0.5 {odd}", TRAIN)
     write_rows("client_2/data.txt", "", "{n} 1.5 {odd}", TEST)
-    data = load_dataset("d", target_column=-1, needs_test_set=False)
+    data = load_dataset("d", target_column=-1, needs_test_set=False, keep_columns=1)
     assert (data.x_train[:, 0].tolist(), data.owners) == ([*ALL], ("client_1", "client_2"))
 
 
@@ -285,7 +287,9 @@ def test_texts_are_the_same_in_any_layout():
 @pytest.mark.parametrize("title", ["Insects of 1990", "Insects,,"])
 def test_a_title_may_precede_a_table_without_a_header(title):
     write_rows("uci.data", title, "{n},0.5,{c}")
-    assert load_dataset("d/uci.data", target_column=-1, needs_test_set=False).x_train[:, 0].tolist() == [*ALL]
+    assert load_dataset("d/uci.data", target_column=-1, needs_test_set=False, keep_columns=1).x_train[
+        :, 0
+    ].tolist() == [*ALL]
 
 
 def test_an_arff_file_is_named():
@@ -306,15 +310,14 @@ def test_signals_with_their_channels_in_another_order_are_refused():
         read_new_examples("d/test/ant/18.csv", metadata, ReadOptions())
 
 
-def test_a_pattern_warns_of_pooled_splits_and_of_labels_that_it_cuts_off():
-    def find_warnings(pattern):
-        return "".join(note for note in load_dataset(pattern).notes if note.startswith("warning"))
-
+def test_a_pattern_must_neither_pool_splits_nor_cut_labels():
     write_images("{s}/{c}_{n}.png")
-    assert not find_warnings("d/{split}/{label}_*.png")
-    assert "train and test are pooled" in find_warnings("d/*/{label}_*.png")
+    assert load_dataset("d/{split}/{label}_*.png").classes == CLASSES
+    with pytest.raises(InputError, match="would train on the folder test too"):
+        load_dataset("d/*/{label}_*.png")
     place("train/ant_0.png").rename("d/train/ant_lion_0.png")
-    assert "ant_lion_0.png is 'ant'" in find_warnings("d/{split}/{label}_*.png")
+    with pytest.raises(InputError, match=r"ant_lion_0\.png to 'ant'"):
+        load_dataset("d/{split}/{label}_*.png")
 
 
 @pytest.mark.parametrize("name", ["{n}.3fa85f64", "{n}.2003-12-18.0A1B2C3D4E5F60718293A4B5C6D7E8F9"])

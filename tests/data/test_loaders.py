@@ -122,10 +122,12 @@ def test_texts_are_padded_as_their_owners_pad_them(token, side, named):
         pairs = zip(pad(longest, token, side), Y[:20], strict=True)
         return [{"input_ids": x, "label": y} for x, y in pairs] if named else [*pairs]
 
-    data = {"train": [wrap(5), wrap(8)], "test": wrap(6)}
+    data = {"train": [wrap(5), wrap(8)], "test": wrap(6)[3::5]}
     settings = Settings(dataset=data, models="embedding_bag", reference_dataset=pad(4, token, side))
     dataset, expected = inputs.load_device_dataset(settings), {n: pad(n, token, side, 8) for n in (4, 5, 6, 8)}
-    np.testing.assert_equal((dataset.x_train, dataset.x_test), (np.vstack([expected[5], expected[8]]), expected[6]))
+    np.testing.assert_equal(
+        (dataset.x_train, dataset.x_test), (np.vstack([expected[5], expected[8]]), expected[6][3::5])
+    )
     problem, metadata = inputs.prepare_inputs(settings, ddjax.build_topology("ring", 2), 1)
     assert {*map(tuple, problem.reference.tolist())} <= {*map(tuple, expected[4].tolist())}
     for x in (pad(5, token, side), pad(5, token, side, 11)):

@@ -44,7 +44,7 @@ def describe(data):
     [
         ("client_1/{} client_2/{}", ("client_1", "client_2"), 2),
         ("client_{1}/{0} client_1{1}/{0} test/{}", 12, 6),
-        ("art/images/{} photo/images/{}", ("art", "photo"), 2),
+        ("domain_a/images/{} domain_b/images/{}", ("domain_a", "domain_b"), 2),
         ("site_1/train/{} site_1/test/{} site_2/train/{} site_2/test/{}", ("site_1", "site_2"), 12),
         ("seg_train/seg_train/{} seg_test/seg_test/{} seg_pred/seg_pred", (), 6),
         ("train/{}/images val/{} test/images", (), 6),
@@ -83,8 +83,8 @@ def test_a_table_names_files(tmp_path, pattern):
 
 
 def test_further_images_follow_the_training_images(tmp_path):
-    write_photos(tmp_path / "own", "a/{}", size=(9, 7), mode="RGB")
-    write_photos(tmp_path / "own", "b/{}")
+    write_photos(tmp_path / "own", "site_a/{}", size=(9, 7), mode="RGB")
+    write_photos(tmp_path / "own", "site_b/{}")
     assert load_dataset(tmp_path / "own").x_train.shape[1:] == (32, 32, 3)
     data = load_dataset(tmp_path / "own", image_size=8)
     assert_labels_match(data)
@@ -106,7 +106,7 @@ def test_arrays_are_resized_as_jax_resizes_them():
 
 
 def test_images_that_cannot_fit_are_refused_before_they_are_decoded(tmp_path, monkeypatch):
-    write_photos(tmp_path, "a/{}", "b/{}", size=(100, 100))
+    write_photos(tmp_path, "site_a/{}", "site_b/{}", size=(100, 100))
     monkeypatch.setattr(host, "available_host_memory", lambda: 50_000)
     with pytest.raises(InputError, match="smaller --image_size"):
         load_dataset(tmp_path)

@@ -106,7 +106,9 @@ def test_the_case_of_a_category_is_ignored_unless_that_is_ambiguous(cities, is_m
     table = pd.concat(make_table(500, 0), axis=1).assign(city=np.resize(cities, 500))
     public = make_table(90, 1)[0].assign(city=np.resize(cities, 90))
     variants = public, public.replace("Graz", "GRAZ")
-    first, second = (prepare(table, each, target_column="outcome").problem.reference for each in variants)
+    first, second = (
+        prepare(table, each, target_column="outcome", keep_columns="city").problem.reference for each in variants
+    )
     assert np.array_equal(first, second) == is_matched
 
 

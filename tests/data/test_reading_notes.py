@@ -124,10 +124,10 @@ def test_the_row_numbers_of_pandas_are_ignored_and_a_leak_is_named(tmp_path):
     y = np.repeat(["u", "v", "w"], 20)
     columns = {"": range(60), "a": RNG.normal(size=60), "code": np.repeat([7, 8, 9], 20), "y": y}
     path = table(tmp_path / "a.csv", columns)
-    dataset = load_dataset(path, target_column="y")
-    assert dataset.x_train.shape == (48, 2)
+    with pytest.raises(InputError, match=r"'code' determines the target 'y'; use --ignore_columns=code, or --keep_c"):
+        load_dataset(path, target_column="y")
+    dataset = load_dataset(path, target_column="y", keep_columns="code")
     assert [column.kind for column in dataset.columns] == ["ignored", "number", "number"]
-    assert "column 'code' determines 'y'" in dataset.notes[1]
     assert load_dataset(path, target_column="y", ignore_columns="code").x_train.shape == (48, 1)
     with pytest.raises(InputError, match="did you mean 'code'"):
         load_dataset(path, target_column="y", ignore_columns="cod")
@@ -137,8 +137,8 @@ def test_labels_that_differ_by_spaces_are_one_class(tmp_path):
     names = ["yes", "yes ", " yes", "no", "no\u00a0", "No"] * 10
     path = table(tmp_path / "a.csv", {"a": RNG.normal(size=60), "y": names})
     dataset = load_dataset(path, target_column="y")
-    assert dataset.classes == ("No", "no", "yes")
-    assert "differ only in capitalization" in dataset.notes[1]
+    assert dataset.classes == ("no", "yes")
+    assert "column 'y' is read with 'No' as 'no'" in dataset.notes[0]
 
 
 def test_a_compressed_file_and_one_in_capitals(tmp_path):
@@ -177,11 +177,13 @@ def test_a_class_with_a_single_example_is_noted(tmp_path):
 
 def test_marks_of_missing_values_in_arrays_are_noted(tmp_path):
     x, y = X.copy(), RNG.normal(size=60)
-    x[::6, 1], y[1::6] = -999, -200
+    x[::6, 1], y[1::6] = 500, -200
     notes = " ".join(load_dataset(archive(tmp_path / "a.npz", x, y)).notes)
-    assert "training inputs: -999 is in 8 rows of column [:, 1], far from" in notes
+    assert "training inputs: 500 is in 8 rows of column [:, 1], far from" in notes
     assert "training targets: -200 is in 8 rows, far from" in notes
-    assert "training inputs: -999" in " ".join(load_dataset((x, Y), seed=0).notes)
+    x[::6, 1] = -999
+    with pytest.raises(InputError, match=r"training inputs: -999 is in [0-9] rows .* fill it in"):
+        load_dataset((x, Y))
 
 
 def test_masked_values_are_refused():

@@ -68,7 +68,7 @@ def test_idx_files_without_a_test_set(tmp_path):
     assert (len(dataset.y_train), len(dataset.y_test)) == (48, 12)
     assert "12 of 60 examples are drawn for testing" in dataset.notes[0]
     for name, array in (("images-idx3", np.ones((4, 5, 6), np.uint8)), ("labels-idx1", np.ones(4, np.uint8))):
-        (tmp_path / f"train-{name}-ubyte.gz").write_bytes(idx(array))
+        (tmp_path / f"train-{name}-ubyte.gz").write_bytes(gzip.compress(idx(array)))
     with pytest.raises(InputError, match="at least 5 examples are needed"):
         load_dataset(str(tmp_path))
 
@@ -213,7 +213,7 @@ def test_a_path_of_no_kind(tmp_path):
         load_dataset(str(tmp_path / "none" / "a.xyz"))
 
 
-ROWS = [("ä b", i % 4, "xy"[i % 2]) for i in range(40)]
+ROWS = [("ä b", i % 7, "xy"[i % 2]) for i in range(40)]
 
 
 def table(separator, head=("text", "number", "label"), rows=ROWS):

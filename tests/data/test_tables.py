@@ -208,11 +208,11 @@ def test_what_a_table_does_not_say_is_asked(tmp_path, change, message):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("p,x,s\n" + "p,x,s\ne,x,s\n" * 20, "line 1 seems to be a row of data, because 'p' is also a value"),
+        ("p,x,s\n" + "p,x,s\ne,x,s\n" * 20, "line 1 seems to be a row of data, because 'x' is also a value"),
         ("5.1,3.5,setosa\n" + "4.9,3,setosa\n" * 20, "'setosa' is also a value in its column; add a header"),
         ("5,3\n" + "4,2\n" * 20, r"line 1 holds numbers \(5, 3\)"),
         ("<!DOCTYPE html>\n<p>a, b</p>", "is a web page; a table"),
-        (b"PK\x03\x04" + b"x" * 40, "not a readable .csv"),
+        (b"\x1f\x8b" + b"x" * 40, "a compressed file needs its suffix"),
     ],
 )
 def test_a_header_that_is_none_is_named(tmp_path, content, message):
@@ -227,14 +227,8 @@ def test_guesses_are_said(tmp_path):
     notes = " ".join(
         read(tmp_path, FRAME.assign(colour=colours, people=np.resize(["1 room", "2 rooms"], 60)).to_csv()).notes
     )
-    assert "'Red' and 'red' differ only in capitalization" in notes
-    assert f"1 of 4 texts occur in a single row (the first is 'grey' on line {row + 2})" in notes
-    sizes = FRAME.assign(size=FRAME["size"].where(np.arange(60) % 6 > 0, -999)).to_csv()
-    for target in ("label", "size"):
-        assert "'size': -999 is in 10 rows, far from" in " ".join(read(tmp_path, sizes, target_column=target).notes)
-    numbered = FRAME.assign(id=range(7, 7 + len(FRAME)), day=pd.date_range("2024-01-30", periods=len(FRAME)))
-    ignoring = [note for note in read(tmp_path, numbered.to_csv()).notes if "number the rows" in note]
-    assert ignoring == ["column 'id' seems to number the rows; --ignore_columns=id leaves it out"]
+    assert "column 'colour' is read with 'red' as 'Red'" in notes
+    assert f"1 of 3 texts occur in a single row (the first is 'grey' on line {row + 2})" in notes
     assert "column 'people' holds texts such as '1 room' and '2 rooms', which are not read as numbers" in notes
 
 

@@ -183,11 +183,11 @@ def test_numbers_texts_sounds_and_a_table(folder):
     texts = load(folder, input_key="text", target_key="label")
     assert texts.tokens
     assert texts.x_train.shape == (40, 4)
-    table = load(folder, input_key="vector+size+label", target_key="speaker")
+    table = load(folder, input_key="vector+size+label", target_key="speaker", keep_columns="size")
     assert table.x_train.shape == (40, 3 + 1 + 4)
     assert table.classes == SPEAKERS
     assert [column.kind for column in table.columns] == ["number"] * 4 + ["category"]
-    nested = load(folder, input_key="traits/mass+size", target_key="traits/tall")
+    nested = load(folder, input_key="traits/mass+size", target_key="traits/tall", keep_columns="size")
     np.testing.assert_array_equal(nested.y_train, nested.x_train[:, 1] % 2)
     assert nested.columns[0].filled == 20
     sounds = load(folder, input_key="sound", target_key="label", sample_rate=8000)
@@ -285,8 +285,9 @@ def test_other_sources_serve_as_reference_set_and_extra_test(folder, tmp_path):
         json.dumps({"type": "FeaturesDict", "content": {"image": image, "label": label}}), "utf-8"
     )
     settings = {"dataset": f"{folder}/pictures", "devices": 2, "models": "linear", "extra_test": copy, "image_size": 8}
-    problem = build(**settings, reference_dataset="tfds:hidden:test", data_dir=folder, reference_size=12).problem
-    in_order(np.asarray(problem.reference), np.asarray(problem.x_test))
+    with pytest.raises(InputError, match="consists of test or validation inputs"):
+        build(**settings, reference_dataset="tfds:hidden:test", data_dir=folder, reference_size=12)
+    problem = build(**settings).problem
     in_order(*(np.c_[np.asarray(x)[:, 0, 0], y] for x, y in (problem.extra_test, (problem.x_test, problem.y_test))))
 
 

@@ -30,7 +30,7 @@ def kinds(frame, **options):
 def test_a_dataframe_keeps_its_types():
     frame = FRAME.assign(
         postcode=pd.Categorical([8001, 3011, 1201] * 20),
-        code=["007", "042"] * 30,
+        code=["007", "042", "042"] * 20,
         serial=RNG.integers(202401, 202412, 60),  # no months
         month=pd.period_range("2020-01", periods=60, freq="M"),
         mixed=[1, "two", None] * 20,
@@ -95,8 +95,8 @@ def test_an_unsuitable_column_is_named_after_a_misspelt_target(values, message):
 
 def test_identifiers_and_unused_columns_are_noted():
     frame = FRAME.assign(row=RNG.permutation(60), patient_id=RNG.integers(0, 10**9, 60), pay=RNG.integers(0, 10**9, 60))
-    notes = load_dataset(frame, target_column="y").notes
-    assert [note.split("'")[1] for note in notes if "unique identifiers" in note] == ["row", "patient_id"]
+    assert [name for name, kind in kinds(frame).items() if kind == "ignored"] == ["row", "patient_id"]
+    assert "ignored" not in kinds(frame, keep_columns="row+patient_id").values()
     notes = load_dataset(FRAME.assign(text="a b"), target_column="y", input_key="text").notes
     assert "the input is the column 'text', and the target is 'y'; not used: age, dose" in notes
 

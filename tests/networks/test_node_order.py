@@ -9,7 +9,6 @@ import pytest
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.overview import describe_graph_notes
 
 TINY = {"algorithm": "dsgd", "dataset": "synthetic_classification", "models": "linear", "rounds": 1}
 PATH = nx.relabel_nodes(nx.path_graph(12), str)
@@ -29,10 +28,10 @@ def test_nodes_are_sorted_by_their_numbers():
     assert list_links(experiment.topology.matrices[0]) == [[n, n + 1] for n in range(11)]
 
 
-def test_an_owner_on_the_node_of_another_owner_gets_a_warning():
+def test_an_owner_sits_on_the_node_that_has_its_name():
     clients = dict.fromkeys(["west", "east"], (np.eye(20), [0, 1] * 10))
     experiment = build(**TINY | {"dataset": clients}, topology=nx.path_graph(["east", "west"]))
-    assert "the owner 'west' is on the node 'east'" in "".join(describe_graph_notes(experiment))
+    assert experiment.facts["owners"]["devices"] == [*experiment.topology.nodes] == ["east", "west"]
 
 
 @pytest.mark.slow

@@ -214,7 +214,7 @@ def test_tables_that_are_written_in_parts_are_those_of_pandas_and_yield_to_a_sig
     metrics = pd.DataFrame({"round": [0, 1, 2**60, 0, 0], "loss": [np.nan, 1e-5, 1e16, 0.1 + 0.2, -np.inf]})
     results = tables.Results(runs.convert_dtypes(), metrics, np.array([0, 0, 0, 1, 2]))
     expected = results.runs.loc[results.owners].reset_index(drop=True).join(metrics)
-    assert results.to_csv() == tables.csv_text(expected)
+    assert results.to_csv() == tables.frame_to_csv(expected)
     results.write_parquet(file := io.BytesIO())
     pd.testing.assert_frame_equal(pd.read_parquet(file), expected, check_exact=True)
     with pytest.raises(Stopped):

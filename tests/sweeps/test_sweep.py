@@ -26,6 +26,7 @@ from ddjax.experiments.options.parameters import setting_fields
 from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.storage import files as files_module
+from ddjax.experiments.storage.files import unescape_formula
 from ddjax.experiments.storage.scalars import Scalars
 from ddjax.sweeps import estimates, tables
 
@@ -456,15 +457,15 @@ def test_a_second_start_does_nothing(tmp_path, capsys, finished):
 
 
 def test_texts_of_users_are_no_formulas_in_spreadsheets(tmp_path):
-    """Each begins with another sign than those of formulas, and pandas returns all unchanged."""
+    """Each begins with another sign than those of formulas, and all can be restored."""
     texts = ["=SUM(A1)", "+1+2", "-a", "@x", '=a"b', "=a,b", "plain", "-1.5", "", None]
     table = pd.DataFrame({"column": texts, "number": np.arange(10) - 5.5})
     path = tmp_path / "table.csv"
-    path.write_text(tables.csv_text(table), "utf-8")
+    path.write_text(tables.frame_to_csv(table), "utf-8")
     lines = path.read_text("utf-8").splitlines()[1:]
-    assert [line[0] for line in lines[:6]] == [" "] * 6
+    assert [line.lstrip('"')[0] for line in lines[:6]] == ["“"] * 6
     assert lines[6:8] == ["plain,0.5", "-1.5,1.5"]
-    again = pd.read_csv(path, skipinitialspace=True, keep_default_na=False)
+    again = pd.read_csv(path, keep_default_na=False, converters={"column": unescape_formula})
     assert list(again["column"]) == [*texts[:-1], ""]
     assert list(again["number"]) == list(table["number"])
 

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ddjax.data.copies import gather_copies
 from ddjax.data.dataset import Dataset, draw_test_split
 from ddjax.data.partitioning.index_files import read_client_indices
 from ddjax.data.partitioning.partitions import index_file
@@ -30,11 +31,13 @@ class Draw(NamedTuple):
     rows: np.ndarray | None = None
 
 
-def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndarray | None = None) -> Draw:
+def draw_test_rows(
+    count: int, source: str, options: ReadOptions, owner: np.ndarray | None = None, originals: np.ndarray | None = None
+) -> Draw:
     """Draw a fifth of a dataset's examples for testing, taking into account the partition `options.partition`.
 
     `count` is the number of examples, and `source` is the name of the dataset in error messages. If the examples have
-    owners, `owner` is an array `[count]` with the owner of each example.
+    owners, `owner` is an array `[count]` with the owner of each example. `originals` is a result of `find_copies`.
 
     Raises:
       InputError: there are too few examples, or the file of the partition `indices:FILE` cannot be read.
@@ -42,8 +45,7 @@ def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndar
     if not options.needs_test_set:
         return Draw(np.arange(count), np.arange(count), ())
     train, test, notes = draw_test_split(count, options.seed, source)
-    order = np.concatenate([test, train])
-    size = len(test)
+    order, size = gather_copies(np.concatenate([test, train]), originals, len(test))
     if path := index_file(options.partition):
         parts, tests = read_client_indices(path, count, options.devices)
         owner = np.full(count, -1)
@@ -56,13 +58,21 @@ def draw_test_rows(count: int, source: str, options: ReadOptions, owner: np.ndar
         order = order[np.argsort(owner[order] >= 0, kind="stable")]
         if (unlisted := int((owner < 0).sum())) >= _SMALLEST_TEST_SHARE * count:
             size = min(size, unlisted)
-    elif owner is None or not keeps_owners_apart(options.partition, owner, options.devices):
-        return Draw(train, test, notes)
-    size = min(size, count - len(np.unique(owner)))
-    if size < 1:
-        raise InputError(f"{source}: every client has a single example, so none is left for testing; give a test set")
-    order = spare_last_examples(order, size, owner)
-    notes = (notes[0].replace(f"so {len(test)} of", f"so {size} of"),)
+    if owner is not None and (path or keeps_owners_apart(options.partition, owner, options.devices)):
+        size = min(size, count - len(np.unique(owner)))
+        if size < 1:
+            raise InputError(
+                f"{source}: every client has a single example, so none is left for testing; give a test set"
+            )
+        order = spare_last_examples(order, size, owner)
+    note = ""
+    if originals is not None:
+        has_copy = np.isin(originals[order[:size]], originals[order[size:]])  # because an owner has kept it
+        if not has_copy.all():
+            order[:size] = order[:size][np.argsort(has_copy, kind="stable")]
+            size -= int(has_copy.sum())
+        note = f"; {np.sum(originals != np.arange(count)):,} examples are copies, and stay with their originals"
+    notes = (notes[0].replace(f"so {len(test)} of", f"so {size} of") + note,)
     return Draw(order[size:], order[:size], notes, np.roll(order, -size) if path else None)
 
 

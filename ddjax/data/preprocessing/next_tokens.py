@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.data.copies import find_copies
 from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.clients import draw_test_rows
 from ddjax.data.partitioning.partitions import index_file
@@ -54,7 +55,7 @@ def from_documents(
         if index_file(options.partition) and len(texts) != len(train):  # its indices cannot count parts of texts
             options = options._replace(partition="")
         order, tested, about, positions = draw_test_rows(
-            len(texts), source, options, None if owner is None else owner[rows]
+            len(texts), source, options, None if owner is None else owner[rows], find_copies([np.array(texts, object)])
         )
         tests = [texts[n] for n in tested]
         texts = [texts[n] for n in order]

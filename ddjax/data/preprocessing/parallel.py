@@ -1,14 +1,22 @@
-"""Decoding of many files on all cores, with a progress bar."""
+"""Decoding of many files, or of the columns of a table, on all cores."""
 
 import collections
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from ddjax.backend import host
+from ddjax.backend.thread_pools import ReusedPool
 
 T = TypeVar("T")
 _CHUNK = 16  # files per task
+_LONG = 20_000  # rows; with fewer, threads mostly wait for Python
+
+
+def map_columns(function: Callable[[Any], T], columns: Sequence[Any], rows: int) -> list[T]:
+    """Apply a function to each column of a table with this number of rows."""
+    with ReusedPool(host.available_cores() if rows > _LONG else 1, "columns") as pool:
+        return [*pool.map(function, columns)]
 
 
 def map_files(decode: Callable[[Any], T], files: Any, activity: str, threads: int = 0) -> Generator[T, None, None]:

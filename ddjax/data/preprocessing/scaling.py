@@ -1,12 +1,15 @@
 """Scaling of inputs and of regression targets."""
 
+import itertools
 import math
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ddjax.data.dataset import Dataset
+from ddjax.data.preprocessing.parallel import map_columns
 from ddjax.data.rows import iterate_blocks
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.types import working_dtype
@@ -18,6 +21,8 @@ _WHITE = (1, 16, 255, 65535)  # usual values of a white pixel
 _LARGE, _SMALL = 3.0, 0.01
 # A column with the same value in more than this share of the rows is scaled by its range.
 _RARE = 0.9
+_HEAVY_TAIL = 20  # if its range is this many times its typical other value, it is compressed by a logarithm instead
+_COLUMNS = 8  # columns per step, which fill a line of the cache
 _ROWS = 4096  # rows per step, to save memory
 # With fewer reference examples, the mean of Fashion-MNIST's pixels is often wrong by a fifth of their deviation.
 _ENOUGH = 10
@@ -32,8 +37,9 @@ class Scaling(NamedTuple):
         1 for white), `columns` (one offset and one scale per column) or `channels` (the same for the last axis).
       offset: value to subtract: a scalar, or an array `[P]` with one value per column.
       scale: positive divisor or divisors, in the same shape as `offset`.
-      kinds: for each column, `deviation` if its scale is its standard deviation, or `range` if its scale is the largest
-        distance of a value from the offset. Empty unless `how` is `columns`.
+      kinds: for each column, `deviation` if its scale is its standard deviation, `range` if its scale is the largest
+        distance of a value from the offset, or `logarithm` if it is the median of the distances other than 0. The
+        scaled value `z` of such a column becomes `sign(z) log(1 + |z|)`. Empty unless `how` is `columns`.
     """
 
     how: str
@@ -56,6 +62,7 @@ class Scaling(NamedTuple):
         dtype = working_dtype()
         rows = np.arange(len(x)) if rows is None else rows
         scaled = np.empty((len(rows), *x.shape[1:]), dtype)
+        tailed = [place for place, kind in enumerate(self.kinds) if kind == "logarithm"]
         with np.errstate(over="ignore", invalid="ignore"):
             for start in range(0, len(rows), _ROWS):
                 part = slice(start, start + _ROWS)
@@ -67,7 +74,10 @@ class Scaling(NamedTuple):
                     scaled[part] -= self.offset.astype(dtype)
                     scaled[part] /= self.scale.astype(dtype)
                 else:  # in float64, because a column may be far from 0
-                    scaled[part] = (block.astype(float) - self.offset) / self.scale
+                    block = (block - self.offset) / self.scale
+                    if tailed:
+                        block[:, tailed] = np.sign(block[:, tailed]) * np.log1p(np.abs(block[:, tailed]))
+                    scaled[part] = block
         if not np.isfinite(scaled).all():
             raise InputError(
                 f"the data hold numbers up to {np.abs(x).max():.3g}, which {dtype} cannot hold after scaling "
@@ -252,28 +262,33 @@ def by_column(x: np.ndarray) -> Scaling:
 
     There are two exceptions. A binary column is mapped to 0 and 1. If more than 90 % of a column's entries have the
     same value, that value becomes 0 and the other values are scaled into [−1, 1], because division by the standard
-    deviation would make rare values enormous.
+    deviation would make rare values enormous. If that would make the typical ones vanish, they get a logarithm.
     """
-    offset = np.zeros(x.shape[1])
-    scale = np.ones(x.shape[1])
-    kinds = []
-    for number in range(x.shape[1]):
-        column = np.asarray(x[:, number], float)
-        low = column.min()
-        high = column.max()
-        usual = np.partition(column, len(column) // 2)[len(column) // 2]  # a value in most rows is the median
-        two = bool(((column == low) | (column == high)).all())
-        if two or (column == usual).mean() > _RARE:
-            offset[number] = low if two else usual
-            shifted = column - offset[number]
-            extent = np.abs(shifted).max()
-            scale[number] = extent or 1.0
-            kinds.append("range")
-        else:
-            offset[number] = column.mean()
-            scale[number] = column.std()
-            kinds.append("deviation")
-    return Scaling("columns", offset, scale, tuple(kinds))
+    groups = map_columns(partial(_scale_columns, x), range(0, x.shape[1], _COLUMNS), len(x))
+    offset, scale, kinds = zip(*itertools.chain(*groups), strict=True)
+    return Scaling("columns", np.array(offset, float), np.array(scale, float), kinds)
+
+
+def _scale_columns(x: np.ndarray, start: int) -> list[tuple[float, float, str]]:
+    """Return the offset, the scale and the kind of some adjacent columns."""
+    columns = np.empty((min(_COLUMNS, x.shape[1] - start), len(x)))
+    for row in range(0, len(x), _ROWS):
+        columns[:, row : row + _ROWS] = x[row : row + _ROWS, start : start + _COLUMNS].T
+    return [*map(_scale_column, columns)]
+
+
+def _scale_column(column: np.ndarray) -> tuple[float, float, str]:
+    low = column.min()
+    high = column.max()
+    if ((column == low) | (column == high)).all():
+        return low, high - low or 1.0, "range"
+    usual = np.partition(column, len(column) // 2)[len(column) // 2]  # a value in most rows is the median
+    if (column == usual).mean() <= _RARE:
+        return column.mean(), column.std(), "deviation"
+    distances = np.abs(column[column != usual] - usual)
+    if distances.max() > _HEAVY_TAIL * (typical := float(np.median(distances))):
+        return usual, typical, "logarithm"
+    return usual, distances.max(), "range"
 
 
 def _by_channel(x: Any) -> Scaling:

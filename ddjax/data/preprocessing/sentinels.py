@@ -1,6 +1,7 @@
 """Numbers that stand for missing values, such as −999."""
 
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -14,84 +15,101 @@ _SHARE = 0.01  # of the rows; an ordinary number that is far from the others and
 _STEP = 2**18  # numbers per step, which fit into a processor's cache
 
 
+class Sentinel(NamedTuple):
+    """A number that seems to mark missing data: it is the lowest or highest of its column, and far from the others.
+
+    Attributes:
+      value: the number.
+      column: position of its column.
+      occurrences: how often it occurs there.
+      is_certain: whether it cannot be a measurement, such as −999 among sizes. An amount of 99999 may be a cap.
+    """
+
+    value: float
+    column: int
+    occurrences: int
+    is_certain: bool
+
+
 def refuse_masks(*arrays: Any) -> None:
     """Raise `InputError` if one of the arrays is a NumPy `MaskedArray` in which some values are masked."""
     if any(map(np.ma.is_masked, arrays)):
         raise InputError("the arrays hold masked values; fill them in with .filled(…), or remove these examples")
 
 
-def array_notes(dataset: Dataset) -> list[str]:
-    """Return warnings about inputs and targets that seem to be placeholders for missing values, such as −999."""
+def check_arrays(dataset: Dataset, source: str) -> list[str]:
+    """Return warnings about inputs and targets that may mark missing values; raise `InputError` for −999."""
     remedy = "fill it in, for example with the median, or remove these examples"
     inputs = [] if dataset.tokens else [("training inputs", dataset.x_train), ("test inputs", dataset.x_test)]
     targets = [("training targets", dataset.y_train), ("test targets", dataset.y_test)]
-    notes = []
+    notes: list[str] = []
     for parts in (inputs, targets if dataset.y_train.dtype.kind == "f" else []):
-        notes += next(filter(None, (sentinel_notes(name, values, remedy) for name, values in parts)), [])
+        sentinels = {name: find_sentinels(values) for name, values in parts}
+        for name, values in parts:
+            if certain := [item for item in sentinels[name] if item.is_certain and -item.value in _NINES]:
+                place = f"{source}: {name}"
+                raise InputError(next(describe_sentinels(place, certain, values.shape, remedy)))
+        described = ([*describe_sentinels(name, sentinels[name], values.shape, remedy)] for name, values in parts)
+        notes += next(filter(None, described), [])
     return notes
 
 
 def sentinel_notes(place: str, values: Any, remedy: str) -> list[str]:
-    """Return a warning for each sentinel value: a number, such as −999, that seems to mark missing data.
-
-    A sentinel is the lowest or the highest number in its column, occurs several times, and lies far from all other
-    numbers. The required distance is smaller for typical codes such as 99 or 999, and for an integer that is the only
-    negative value in its column.
-
-    Args:
-      place: how the warning refers to `values`, such as `column 'size'`.
-      values: finite numbers `[M, …]`. In an array `[M, P]`, each column is checked separately; in any other array, all
-        numbers are checked together. The array may be a `rows.Streamed`, and is read only once.
-      remedy: advice with which the warning ends, such as `leave it empty`.
+    """Return a warning for each result of `find_sentinels`; it calls the `values` by `place`, and ends with `remedy`.
 
     Examples:
       >>> from ddjax.data.preprocessing.sentinels import sentinel_notes
       >>> sentinel_notes("size", np.array([171, 158, -999, 166, -999]), "leave it empty")
       ['size: -999 is in 2 rows, far from all other numbers; if it means that a value is missing, leave it empty']
     """
-    if values.dtype.kind not in "iuf" or not len(values):
-        return []
-    low, high = _column_extremes(values)
-    counts: dict[float, dict[int, int]] = {}
-    for sign, end, opposite in ((1, low, high), (-1, high, low)):
-        size = values.shape[0] if values.ndim == 2 else int(np.prod(values.shape))
-        for column in np.flatnonzero(_detect_sentinels(sign, *end, -opposite[0], size)).tolist():
-            counts.setdefault(sign * float(end[0][column]), {})[column] = int(end[1][column])
-    notes = []
-    for value, columns in counts.items():
-        where = "rows" if values.ndim <= 2 and len(columns) == 1 else "entries"
-        if values.ndim == 2 and values.shape[1] > 1:
+    return [*describe_sentinels(place, find_sentinels(values), values.shape, remedy)]
+
+
+def describe_sentinels(place: str, sentinels: list[Sentinel], shape: tuple[int, ...], remedy: str) -> Iterator[str]:
+    """Yield a sentence on each different value among the `sentinels` of an array."""
+    for value in dict.fromkeys(item.value for item in sentinels):
+        columns = {item.column: item.occurrences for item in sentinels if item.value == value}
+        where = "rows" if len(shape) <= 2 and len(columns) == 1 else "entries"
+        if len(shape) == 2 and shape[1] > 1:
             first = f"column [:, {min(columns)}]"
             where += f" of {first}" if len(columns) == 1 else f" of {len(columns)} columns, from {first}"
-        notes.append(
+        yield (
             f"{place}: {value:g} is in {sum(columns.values())} {where}, far from all other numbers; if it means that a "
             f"value is missing, {remedy}"
         )
-    return notes
 
 
-def _detect_sentinels(
-    sign: int, extreme: np.ndarray, count: np.ndarray, neighbour: np.ndarray, last: np.ndarray, size: int
-) -> np.ndarray:
-    """Return for each column whether its lowest (or highest) number seems to mark missing data, `[P]` bool.
+def find_sentinels(values: Any) -> list[Sentinel]:
+    """Find the sentinels among finite numbers `[M, …]`, which may be streamed.
 
-    Args:
-      sign: 1 to check the lowest number of each column, or −1 to check the highest. With −1, the other arguments
-        describe the negated columns.
-      extreme: lowest number of each column.
-      count: how often `extreme` occurs in each column.
-      neighbour: second-lowest distinct number of each column; infinity if the column is constant.
-      last: highest number of each column.
-      size: count of numbers in a column.
+    In an array `[M, P]`, each column is checked separately; in any other array, all numbers are checked together. The
+    required distance is smaller for typical codes such as 999, and for an integer that is the only negative value.
     """
-    gap = neighbour - extreme
-    spread = last - neighbour
-    nines = np.isin(np.abs(extreme), _NINES) & (gap > spread)
-    # A scale may begin at −1, and −1 beside 0 does no harm.
-    negative = (sign == 1) & (extreme < 0) & (extreme == np.round(extreme)) & (neighbour >= 0) & (gap > 1) & (last > 1)
-    # Most entries of counts and of pixels are 0, or the lowest number of their scale.
-    far = (gap > _FAR * spread) & (count >= _SHARE * size) & (2 * count < size)
-    return (count > 1) & (spread > 0) & (nines | negative | far)
+    if values.dtype.kind not in "iuf" or not len(values):
+        return []
+    low, high = _column_extremes(values)
+    size = values.shape[0] if values.ndim == 2 else int(np.prod(values.shape))
+    sentinels = []
+    for sign, (extreme, count, neighbour), (opposite, _, _) in ((1, low, high), (-1, high, low)):
+        gap = neighbour - extreme
+        spread = -opposite - neighbour
+        is_far = gap > _FAR * spread
+        is_nines = np.isin(np.abs(extreme), _NINES) & (gap > spread)
+        is_negative = (sign == 1) & (extreme < 0) & (extreme == np.round(extreme))
+        # A scale may begin at −1, and −1 beside 0 does no harm.
+        is_only_negative = is_negative & (neighbour >= 0) & (gap > 1) & (-opposite > 1)
+        # Most entries of counts and of pixels are 0, or the lowest number of their scale.
+        is_frequent = is_far & (count >= _SHARE * size) & (2 * count < size)
+        is_suspect = (count > 1) & (is_nines | is_only_negative | is_frequent)
+        is_certain = (
+            is_negative & np.isin(-extreme, _NINES) & (is_nines | is_only_negative) & ((count > 1) | (extreme < -99))
+        )
+        is_certain |= is_suspect & is_far & (is_negative | (is_nines & (2 * count < size)))
+        for column in np.flatnonzero((is_suspect | is_certain) & (spread > 0)).tolist():
+            sentinels.append(
+                Sentinel(sign * float(extreme[column]), column, int(count[column]), bool(is_certain[column]))
+            )
+    return sentinels
 
 
 def _column_extremes(values: Any) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:

@@ -13,12 +13,11 @@ from ddjax.data.as_given import encode_given_inputs
 from ddjax.data.dataset import AS_GIVEN, INPUT_FIELDS, TARGET_FIELDS, Column, Dataset
 from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.examples import Examples
-from ddjax.data.labels import join_names, one_hot, read_targets, unknown_label_error
+from ddjax.data.labels import join_names, one_hot, read_targets, spell_like, unknown_label_error
 from ddjax.data.metadata import Inputs, describe_inputs
 from ddjax.data.preprocessing.arrays import as_array, as_token_ids, channels_first, check_finite
 from ddjax.data.preprocessing.audio import log_mel_as_trained, pad_audio
 from ddjax.data.preprocessing.images import decode_images
-from ddjax.data.preprocessing.missing import fill_missing
 from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
 from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features, measure_raw_bytes
 from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
@@ -29,12 +28,13 @@ from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
 from ddjax.data.preprocessing.typical import compare_with_typical, format_columns
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.array_columns import read_array, to_examples
+from ddjax.data.tabular.cleaning import clean_columns
 from ddjax.data.tabular.columns import parse_as_trained
 from ddjax.data.tabular.encoding import encode_columns, list_input_names
 from ddjax.data.tabular.rearranging import join_texts
 from ddjax.data.tabular.roles import assign_roles
-from ddjax.data.tabular.table import Table, make_table, match_ignoring_case, name_by_position
-from ddjax.data.texts import decode_utf8, no_text
+from ddjax.data.tabular.table import Table, make_table, match_ignoring_case, name_by_position, parse_column_names
+from ddjax.data.texts import decode_utf8, no_text, unify_spellings
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
 from ddjax.phrases import format_count
@@ -50,7 +50,7 @@ class Encoded(NamedTuple):
       x: inputs `[M, …]`.
       notes: remarks for the user about anything that may be unexpected.
       used: names of the columns of a table from which the inputs come.
-      missing: mask `[M, P]` of the values of a table that were replaced by medians; `None` for other inputs.
+      missing: mask `[M, P]` of the values of a table that were replaced by medians; `None` if there are none.
     """
 
     x: np.ndarray
@@ -99,7 +99,7 @@ class Preprocessing(NamedTuple):
             raise InputError("the array feature_extractor is damaged; compute the features again") from None
         return cls(
             inputs,
-            tuple(Column(**column | {"categories": tuple(column["categories"])}) for column in metadata["columns"]),
+            tuple(map(_restore_column, metadata["columns"])),
             extractor,
             Scaling.restored(scalings.get("inputs", _UNSCALED)),
             Scaling.restored(scalings.get("targets", _UNSCALED)),
@@ -211,7 +211,8 @@ class Preprocessing(NamedTuple):
             y = y.argmax(1) if one_hot(y) and y.shape[1] == self.outputs else y
             if y.ndim > 1 and y.shape[1:] != (1,):
                 raise InputError(f"{name} must have shape [examples], or be one-hot rows of {self.outputs} classes")
-            targets = read_targets(np.repeat(self.classes, 2), y, names, "classification")
+            y = spell_like(y, self.classes)
+            targets = read_targets(np.repeat(self.classes, 2), y, names, "classification", verbatim=True)
             for row in np.flatnonzero(~np.isin(targets.y_test, targets.y_train)):
                 raise unknown_label_error(names, targets.classes[targets.y_test[row]], int(row), self.classes)
             return np.array([self.classes.index(label) for label in targets.classes], np.int32)[targets.y_test]
@@ -252,7 +253,7 @@ class Preprocessing(NamedTuple):
         for column in self.columns:
             if column.categories:
                 (name,) = self._find_columns(table, [column.name])
-                texts = table.texts(name)
+                texts = unify_spellings(table.encode(name))[0].distinct
                 column = column._replace(categories=tuple(sorted({*itertools.compress(texts, ~no_text(texts))})))
             columns.append(column)
         return self._replace(columns=tuple(columns))
@@ -261,15 +262,17 @@ class Preprocessing(NamedTuple):
         columns = [column for column in self.columns if column.kind != "ignored"]
         used = self._find_columns(table, [column.name for column in columns])
         columns = [column._replace(name=name) for column, name in zip(columns, used, strict=True)]
-        x, notes = encode_columns(table, parse_as_trained(table, columns), columns)
+        verbatim = parse_column_names(options.keep_columns, table.names)
+        parsed, notes = clean_columns(parse_as_trained(table, columns), verbatim, columns)
+        x, missing, category_notes = encode_columns(table, parsed, columns, np.arange(table.rows))
+        notes += category_notes
         trained = {column.name.casefold() for column in self.columns} | {options.target_column.strip().casefold()}
         explained = (*table.unnamed, *table.classes)
         if new := [name for name in table.names if name.casefold() not in trained and name not in explained]:
             notes.insert(
                 0, f"{format_columns(new)} did not occur in training, and {'are' if new[1:] else 'is'} not used"
             )
-        missing = np.isnan(x)
-        check_finite(table.path, "x", x := fill_missing(x, missing, columns))
+        check_finite(table.path, "x", x)
         return Encoded(x, tuple(notes), used, missing)
 
     def _select_arrays(self, examples: Examples | Table, options: ReadOptions) -> tuple[Examples, tuple[str, ...]]:
@@ -427,8 +430,8 @@ class Preprocessing(NamedTuple):
         return (*compare_with_typical(x, self.typical, self._names),)
 
     def find_sentinels(self, x: np.ndarray) -> tuple[str, ...]:
-        """Return a warning for each number in the unscaled inputs `x` that seems to mark missing values."""
-        if self.typical["how"] == "none" or (self._keeps_inputs and not self._names):
+        """Return a warning for each number in the unscaled array `x` that seems to mark missing values."""
+        if self.columns or self.typical["how"] == "none" or (self._keeps_inputs and not self._names):
             return ()
         if not self._names:
             return (*sentinel_notes("the inputs", x, "fill it in, or remove these examples"),)
@@ -451,6 +454,11 @@ class Preprocessing(NamedTuple):
         names = [*examples.source.get("names", ())] if isinstance(examples, Examples) else []
         is_numbered = names == [*map(str, range(len(names)))]  # as in a DataFrame that was made from an array
         return bool(self._names) and not is_numbered and (bool(self.columns) or names != self._names)
+
+
+def _restore_column(record: Mapping[str, Any]) -> Column:
+    fields: Any = {name: tuple(value) if isinstance(value, list) else value for name, value in record.items()}
+    return Column(**fields)
 
 
 def describe_unscaled(dataset: Dataset) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+import numpy as np
+
 from ddjax.data.labels import join_names
 from ddjax.data.tabular.table import parse_position
 from ddjax.data.texts import clean_text, read_numbers
@@ -16,7 +18,7 @@ def is_header(head: Sequence[str], rows: Rows, column: str) -> bool:
     if (column and position is None) or _are_pandas_names(head):
         return True
     numbers = read_numbers(head)
-    texts = [place for place in numbers.strange if head[place]]
+    texts = np.flatnonzero(numbers.strange).tolist()
     if any(read_numbers(_list_cells(rows[:_SAMPLE], place)).mostly for place in texts):
         return True
     if explain_data_row(head, rows):
@@ -41,7 +43,7 @@ def count_title_rows(rows: Rows, column: str) -> int:
     def is_title(row: Sequence[str]) -> bool:
         cells = [*filter(None, map(clean_text, row))]
         is_short = 2 * len(row) <= width or (len(cells) == 1 < width and bool(row[0]) and begins_with_numbers)
-        return is_short and 0 in read_numbers(cells).strange
+        return is_short and bool(read_numbers(cells[:1]).strange.any())
 
     count = next((number for number, row in enumerate(rows[:_SAMPLE]) if not is_title(row)), 0)
     if not count or is_header([*map(clean_text, rows[count])], rows[count + 1 :], column):
@@ -52,11 +54,13 @@ def count_title_rows(rows: Rows, column: str) -> int:
 def explain_data_row(head: Sequence[str], rows: Rows) -> str:
     """Say why a supposed header looks like data: it holds only numbers, or its texts recur below; otherwise empty."""
     numbers = read_numbers(head)
-    texts = [place for place in numbers.strange if head[place]]
+    texts = np.flatnonzero(numbers.strange).tolist()
     if not texts and not numbers.missing.all() and not _are_pandas_names(head):
         return f"holds numbers ({join_names([*head])})"
-    held = [place for place in texts if head[place] in _list_cells(rows[:_SAMPLE], place)]
-    if held and (len(held) == len(texts) > 1 or len(texts) < len(head) - numbers.missing.sum()):
+    sample = [[*map(str.strip, row[: len(head)])] for row in rows[:_SAMPLE]]
+    recurring = {place for row in sample if row != head for place, cell in enumerate(row) if cell == head[place]}
+    held = sorted(recurring.intersection(texts))  # a header may be repeated as a whole
+    if held and (len(held) == len(texts) > 1 or head in sample or len(texts) < len(head) - numbers.missing.sum()):
         return f"seems to be a row of data, because {head[held[0]]!r} is also a value in its column"
     return ""
 

@@ -47,24 +47,13 @@ def find_layout(text: str, separator: str = "") -> tuple[str, int]:
 
 def _is_one_column(text: str) -> bool:
     """Return whether a table is a single column of sentences with a one-word header."""
-    with contextlib.suppress(csv.Error):
-        first, *rows = (row for _, row in itertools.islice(read_rows(text, ","), _SAMPLE))
-        return len(first[0].split()) == 1 and all(len(row) == 1 for row in (first, *rows))
-    return False
+    rows = list_first_rows(text, ",")
+    return bool(rows) and len(rows[0][0].split()) == 1 and all(len(row) == 1 for row in rows)
 
 
-def protect_stray_quotes(text: str) -> str:
-    """Quote all fields of a TSV file whose quotation marks are plain text, and would break or merge its rows."""
-    if '"' not in text or "\t" not in text.lstrip("\r\n").partition("\n")[0]:
-        return text
-    lines = re.split(r"\r\n?|\n", text)
-    tabs = [line.count("\t") for line in lines if line.strip()]
-    if len({*tabs}) > 1:
-        return text
-    with contextlib.suppress(csv.Error):
-        if sum(len(row) == tabs[0] + 1 for _, row in read_rows(text, "\t")) == len(tabs):
-            return text
-    return "\n".join(line and '"' + line.replace('"', '""').replace("\t", '"\t"') + '"' for line in lines)
+def list_first_rows(text: str, separator: str) -> list[list[str]]:
+    """Return the fields of the rows by which a layout is recognized."""
+    return [row for _, row in itertools.islice(read_rows(text, separator), _SAMPLE)]
 
 
 def has_columns(text: str) -> bool:
@@ -72,26 +61,18 @@ def has_columns(text: str) -> bool:
     return any(_detect_header(text, sign).clear for sign in SEPARATORS)
 
 
-def read_rows(text: str, separator: str, empty: dict[int, int] | None = None) -> Iterator[tuple[int, list[str]]]:
-    """Yield `(line number, fields)` for each row that is not blank.
-
-    If the dictionary `empty` is given, each blank row adds an entry to it that maps the row's line number to its number
-    of fields.
-    """
+def read_rows(text: str, separator: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield `(line number, fields)` for each row that is not blank, until the first row that is cut off."""
     begin = 1
     csv.field_size_limit(max(len(text), csv.field_size_limit()))  # a cell may hold a book; readers have no own limit
     reader = csv.reader(
         io.StringIO(text, newline=""), delimiter=separator, strict=True, skipinitialspace=separator != "\t"
     )
-    try:
+    with contextlib.suppress(csv.Error):
         for row in reader:
             if any(map(str.strip, row)):
                 yield begin, row
-            elif empty is not None:
-                empty[begin] = len(row)
             begin = reader.line_num + 1
-    except csv.Error as error:
-        raise csv.Error(f"{error} (in the row that begins on line {begin})") from None
 
 
 def _detect_header(text: str, separator: str) -> _Layout:
@@ -99,9 +80,7 @@ def _detect_header(text: str, separator: str) -> _Layout:
 
     The result also says how plausible the table looks with this `separator`.
     """
-    rows: list[list[str]] = []
-    with contextlib.suppress(csv.Error):  # the rows before the error show the layout
-        rows.extend(row for _, row in itertools.islice(read_rows(text, separator), _SAMPLE))
+    rows = list_first_rows(text, separator)
     if not rows:
         return _Layout(False, False, 0, 0)
     filled = [max(place for place, field in enumerate(row, 1) if field.strip()) for row in rows]

@@ -268,24 +268,31 @@ def _describe_layout(
 def _describe_readings(
     options: ReadOptions, listing: Listing, examples: dict[str, list[Parts]], level: int, owner_levels: Sequence[int]
 ) -> list[str]:
-    """Return a note with the pattern that was assumed, and a warning if another level may hold the classes."""
+    """Return a note with the pattern that was assumed; raise `InputError` if the level of the classes is unclear."""
     skipped = sorted({*listing.files}.difference(*examples.values()))
     describe = partial(patterns.describe_pattern, listing.path, examples, skipped=skipped)
     assumed = describe(dict.fromkeys(owner_levels[:1], "owner") | {level: "label"})
     training = [parts[:-1] for parts in examples["train"]]
-    for rival in () if options.target_column else levels.list_varying_levels(training):
+    has_owners = options.partition.startswith("natural") and owner_levels
+    for rival in () if options.target_column or has_owners else levels.list_varying_levels(training):
         names = levels.list_names({*training}, rival)
         if rival != level and not (levels.are_owner_names(names) or levels.are_part_names(names)):
-            return [
-                f"warning: the layout is ambiguous. It is read as {assumed}; if the classes are "
-                f"{join_names(sorted(names), 3)}, use {describe({rival: 'label'})}"
-            ]
-    notes = [f"the folder is read as {assumed}"]
+            choices = (f"--target_column={_describe_level(training, choice)}" for choice in sorted((level, rival)))
+            raise InputError(
+                f"{listing.path} has two levels of folders that may be the classes; set {' or '.join(choices)}"
+            )
     classes = levels.list_names({*training}, level)
     are_doubtful = levels.are_part_names(classes) or levels.are_owner_names(classes)
-    if are_doubtful and (advice := patterns.suggest_labels_in_names(listing.path, examples)):
-        notes.append(f"warning: these folders may be no classes; {advice}")
-    return notes
+    if (
+        are_doubtful
+        and not options.target_column
+        and (advice := patterns.suggest_labels_in_names(listing.path, examples))
+    ):
+        raise InputError(
+            f"the folders in {listing.path} may be no classes; {advice}, and otherwise "
+            f"--target_column={_describe_level(training, level)}"
+        )
+    return [f"the folder is read as {assumed}"]
 
 
 def _name_owner(folder: Folder, owner_levels: Sequence[int]) -> str:

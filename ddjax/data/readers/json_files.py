@@ -15,7 +15,7 @@ from ddjax.data.readers.arrow_files import shrink_lists
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import Part, Table, concatenate_tables, make_table, parse_column_names
 from ddjax.errors import InputError
-from ddjax.text_files import LARGEST, as_utf8, read_content
+from ddjax.text_files import read_utf8
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -33,7 +33,7 @@ def read_json_content(file: Path) -> bytes:
     Raises:
       InputError: the file cannot be read, is too large, or is nested too deeply.
     """
-    content = as_utf8(read_content(str(file), "JSON file", LARGEST))
+    content = read_utf8(str(file), "JSON file")
     if _nesting(content) > _DEEPEST and _nesting(_STRING.sub(b"", content)) > _DEEPEST:
         raise InputError(f"{file} nests lists or objects more than {_DEEPEST} levels deep; save a flat table")
     return content

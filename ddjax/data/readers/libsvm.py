@@ -15,7 +15,7 @@ from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.sparse import SparseRows, resolve_sparse
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
-from ddjax.text_files import COMPRESSED_SUFFIXES, as_utf8, read_content
+from ddjax.text_files import COMPRESSED_SUFFIXES, read_utf8
 from ddjax.types import working_dtype
 
 
@@ -52,14 +52,17 @@ def _open_libsvm(options: ReadOptions, path: str) -> Splits:
 
     test_file = None if options.new else _find_test_file(Path(path).expanduser())
     names = [path] if test_file is None else [path, str(test_file)]
-    contents = [re.sub(rb"\r\n?", b"\n", as_utf8(read_content(name, "LIBSVM file"))) for name in names]
+    contents = [re.sub(rb"\r\n?", b"\n", read_utf8(name, "LIBSVM file")) for name in names]
     files = [io.BytesIO(content) for content in contents]
     try:
         parts = load_svmlight_files(files, dtype=working_dtype(), zero_based=True)
-    except (ValueError, OverflowError, IndexError) as error:
-        for name, content in zip(names, contents, strict=True):
-            _refuse_line(name, content)
-        raise InputError(f"{path} is not a readable LIBSVM file: {error}") from None
+    except (ValueError, OverflowError, IndexError):
+        name, file = [pair for pair in zip(names, files, strict=True) if pair[1].tell()][-1]
+        lines = file.getvalue()[: file.tell()].splitlines()  # the parser has stopped at the end of the faulty line
+        raise InputError(
+            f"{name}: line {len(lines)} cannot be read ({lines[-1].decode().strip()[:60]!r}); a line must be "
+            "`target column:value …` with increasing columns, such as `-1 3:1 11:0.5`"
+        ) from None
     xs = parts[::2]
     ys = parts[1::2]
     for name, x, y in zip(names, xs, ys, strict=True):
@@ -94,33 +97,6 @@ def _find_test_file(file: Path) -> Path | None:
             if (test_file := file.with_name(candidate + end)).is_file():
                 return test_file
     return None
-
-
-def _refuse_line(path: str, content: bytes) -> None:
-    """Find the first unreadable line, by bisection, and raise `InputError`; do nothing if all lines are readable."""
-    lines = content.split(b"\n")
-    good = 0
-    bad = len(lines)
-    if _can_parse(lines):
-        return
-    while bad - good > 1:
-        middle = (good + bad) // 2
-        good, bad = (middle, bad) if _can_parse(lines[:middle]) else (good, middle)
-    text = lines[bad - 1].decode("utf-8", "replace").strip()
-    raise InputError(
-        f"{path}: line {bad} cannot be read ({text[:60]!r}); a line must be `target column:value …` with increasing "
-        "columns, such as `-1 3:1 11:0.5`"
-    )
-
-
-def _can_parse(lines: list[bytes]) -> bool:
-    from sklearn.datasets import load_svmlight_file
-
-    try:
-        load_svmlight_file(io.BytesIO(b"\n".join(lines)))
-    except (ValueError, OverflowError, IndexError):
-        return False
-    return True
 
 
 DATASETS.add(

@@ -69,7 +69,7 @@ def check_media_options(options: ReadOptions, listing: Listing) -> None:
         "signals": ["encoding", "ignore_columns", "comment"],
         "audio": ["sample_rate"],
     }
-    for name in ("ignore_columns", "input_key", "encoding", "comment", "sample_rate"):
+    for name in ("ignore_columns", "keep_columns", "input_key", "encoding", "comment", "sample_rate"):
         if getattr(options, name) and name not in own_options.get(listing.medium, ()):
             raise InputError(f"--{name} is not used by {listing.path!r}, which holds {listing.medium}")
 

@@ -1,7 +1,7 @@
 """Datasets that a pattern selects; each field of the pattern becomes a column."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,10 +24,12 @@ from ddjax.data.readers.tables import read_table_files
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import Table, match_ignoring_case
 from ddjax.data.texts import read_numbers
-from ddjax.errors import InputError
+from ddjax.errors import InputError, unknown_name_error
 from ddjax.phrases import format_count
+from ddjax.text_files import read_content
 
 Fields = Mapping[Parts, Mapping[str, str]]  # file → name of a field → its value
+_LONGEST_SIGNAL = 10  # steps, per file of the dataset; fewer files of that length are more likely tables
 _ROWS_AS_EXAMPLES = (
     "each row is an example, so a file may have rows in both the training and the test set; a file is one signal only "
     "if it is a text file with mostly numbers in the columns that --ignore_columns leaves"
@@ -50,23 +52,46 @@ def open_pattern(options: ReadOptions, pattern: str) -> Splits:
     names = [*next(iter(fields.values()))]
     target = _choose_target(options, names)
     is_further = options.new or options.unlabeled
-    if not is_further and target in names and not _has_one_file_per_class(fields):
-        options = options._replace(file_medium="signals")  # if the files hold numbers
+    if options.example_unit not in ("", "row", "file"):
+        raise unknown_name_error("example_unit", options.example_unit, ("row", "file"))
+    if not is_further:
+        is_unclear = not options.example_unit and target in names and not _has_one_file_per_class(fields)
+        if is_unclear or options.example_unit == "file":
+            options = options._replace(file_medium="signals")  # if the files hold numbers
     listing = select_examples(options, pattern, matches.root, [*fields])
     if is_further:
         has_rows = not options.opens_files and listing.medium == "signals"
     else:
         names_column = options.target_column and target not in names
         is_unlabelled = listing.medium == "signals" and not options.file_medium
-        has_rows = is_unlabelled or bool(names_column and listing.medium == "texts")
+        has_rows = is_unlabelled or bool((names_column or options.example_unit == "row") and listing.medium == "texts")
+        _check_example_unit(options, listing, fields, has_rows or not listing.medium)
     if has_rows or not listing.medium:
         splits = _open_tables(options, listing, fields, target)
         if options.file_medium == "signals" and not (is_further or options.input_key):
             splits = splits._replace(notes=(_ROWS_AS_EXAMPLES,))
     else:
         splits = _open_examples(options, listing, {file: fields[file] for file in listing.files}, target)
-    doubts = () if is_further else (*_warn_of_cut_labels(matches), *_warn_of_pooled_splits(fields))
-    return splits._replace(notes=(_describe_matches(matches), *doubts, *splits.notes))
+    if not is_further:
+        _refuse_cut_labels(matches)
+        _refuse_pooled_splits(pattern, fields)
+    return splits._replace(notes=(_describe_matches(matches), *splits.notes))
+
+
+def _check_example_unit(options: ReadOptions, listing: Listing, fields: Fields, has_rows: bool) -> None:
+    """Refuse a unit that the files cannot have, and long tables of which each owner and class has only one."""
+    if options.example_unit == ("file" if has_rows else "row"):
+        content = "tables that are no signals" if has_rows else listing.medium
+        raise InputError(f"--example_unit={options.example_unit} does not suit {listing.path!r}, which holds {content}")
+    if has_rows or options.example_unit or listing.medium != "signals":
+        return
+    groups = {tuple(values.values()) for values in fields.values()}
+    rows = read_content(str(listing.root.joinpath(*listing.files[0])), ".csv").count(b"\n")
+    if len(groups) == len(fields) and rows > _LONGEST_SIGNAL * len(fields):
+        raise InputError(
+            f"{listing.path!r} matches only {len(fields)} files, with {rows:,} lines in the first; set "
+            "--example_unit=row for one example per row, or --example_unit=file if each file is one signal"
+        )
 
 
 def _choose_target(options: ReadOptions, names: Sequence[str]) -> str:
@@ -88,8 +113,8 @@ def _describe_matches(matches: Matches) -> str:
     return f"{text}, and leaves out {len(matches.unmatched):,} ({join_names(matches.unmatched, 2)})"
 
 
-def _warn_of_cut_labels(matches: Matches) -> Iterator[str]:
-    """Yield a warning if a number follows the label in some names and a word in others, as in `pug_1`, `shar_pei_1`."""
+def _refuse_cut_labels(matches: Matches) -> None:
+    """Refuse names in which sometimes a number and sometimes a word follows the label: `pug_1`, `shar_pei_1`."""
     followers = {}
     for name, match in matches.fields.items():
         if "label" not in match.re.groupindex or not name.startswith(("_", "-", " "), match.end("label")):
@@ -97,20 +122,20 @@ def _warn_of_cut_labels(matches: Matches) -> Iterator[str]:
         word = re.split(r"[\W_]", name[match.end("label") :])[1]
         followers[word.isalpha(), word.isdigit()] = match
     if (False, True) in followers and (cut := followers.get((True, False))):
-        yield (
-            f"warning: the label of {cut.string} is {cut['label']!r}, because a field matches as little as possible; "
-            "for labels of several words, list the files and their labels in a table"
+        raise InputError(
+            f"the pattern cuts the label of {cut.string} to {cut['label']!r}, because a field matches as little as "
+            "possible; for labels of several words, list the files and their labels in a table"
         )
 
 
-def _warn_of_pooled_splits(fields: Fields) -> Iterator[str]:
-    """Yield a warning if a wildcard stands for the folders of both the training set and the test set."""
+def _refuse_pooled_splits(pattern: str, fields: Fields) -> None:
+    """Raise `InputError` if a wildcard stands for the folders of both the training set and the test set."""
     folders = {file[:-1]: values for file, values in fields.items()}
     names = {name for folder, values in folders.items() for name in folder if name not in values.values()}
     splits = {interpret_split(name): name for name in sorted(names)}
     test = splits.get("test") or splits.get("validation")
     if "train" in splits and test and "split" not in next(iter(fields.values())):
-        yield f"warning: the folders {splits['train']} and {test} are pooled; to separate them, use the field {{split}}"
+        raise InputError(f"{pattern!r} would train on the folder {test} too; write {{split}} for its name")
 
 
 def _divide_by_split(options: ReadOptions, pattern: str, fields: Fields) -> dict[str, list[Parts]]:
@@ -165,7 +190,7 @@ def _open_examples(options: ReadOptions, listing: Listing, fields: Fields, targe
         owners = columns.get("owner", ()) if split == "train" else ()
         if target in columns and not task:  # as in a table, whole numbers need not be classes
             numbers = read_numbers(columns[target])
-            if not (numbers.strange or numbers.missing.any()):
+            if not (numbers.strange | numbers.missing).any():
                 columns[target] = numbers.values
         return make_file_table(options, listing, _name_split(pattern, split), files, columns, owners)
 
@@ -212,7 +237,7 @@ DATASETS.add(
     DatasetEntry(
         "pattern",
         read_pattern,
-        uses=DATASETS["csv"].uses,
+        uses=(*DATASETS["csv"].uses, "example_unit"),
         form="PATTERN such as photos/{label}/*.jpg",
         read=open_pattern,
     )

@@ -44,7 +44,14 @@ from ddjax.data.tabular.array_columns import read_array
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
 
-TABLE_USES = ("target_column", "task", "ignore_columns", "input_key", "sample_rate")  # settings of typed tables
+TABLE_USES = (
+    "target_column",
+    "task",
+    "ignore_columns",
+    "keep_columns",
+    "input_key",
+    "sample_rate",
+)  # settings of typed tables
 # The usual keys of examples that are dictionaries.
 _TARGET_KEYS = {"label", "labels", "target", "y"}
 _INPUT_KEYS = {"pixel_values", "input_ids", "image", "img", "x", "input", "inputs", "features"}

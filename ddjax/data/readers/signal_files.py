@@ -1,7 +1,5 @@
 """Text files that hold one signal `[time, channels]` each, as a table with a row for each time step."""
 
-import contextlib
-import csv
 import itertools
 import os
 import re
@@ -17,8 +15,8 @@ from ddjax.data.labels import join_names
 from ddjax.data.limits import check_memory
 from ddjax.data.preprocessing.parallel import map_files
 from ddjax.data.preprocessing.signals import check_channels
-from ddjax.data.readers.csv_files import Cells, split_cells
-from ddjax.data.readers.csv_layouts import find_layout, read_rows
+from ddjax.data.readers.csv_files import split_cells
+from ddjax.data.readers.csv_layouts import find_layout, list_first_rows
 from ddjax.data.readers.plain_signals import holds_only_numbers, parse_plain_signal
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import is_unnamed, name_by_position, parse_column_names
@@ -28,7 +26,6 @@ from ddjax.phrases import format_count
 from ddjax.text_files import first_lines, read_text
 
 _PROBED_FILES = 5
-_PROBED_ROWS = 50
 _COMMENT = re.compile(r"^[ \t]*#(?!N/A|NV\b|[A-Z/0]+[!?]).*", re.MULTILINE)  # but no error of a spreadsheet
 _WORD = re.compile(r"[^\W\d_]{2}")
 
@@ -67,9 +64,7 @@ def _has_channels(file: Path, options: ReadOptions) -> bool:
     """Return whether a file has more columns of numbers than of words; a constant, such as a place, does not count."""
     text = _clean_lines(first_lines(file), options.comment)
     separator, _ = find_layout(text, _find_separator(text))
-    rows: list[list[str]] = []
-    with contextlib.suppress(csv.Error):
-        rows.extend(row for _, row in itertools.islice(read_rows(text, separator), _PROBED_ROWS))
+    rows = list_first_rows(text, separator)
     width = len(rows[len(rows) // 2]) if rows else 0
     table = [[*map(clean_text, row)] for row in rows if len(row) == width]
     if len(table) < max(3, len(rows) / 2):
@@ -161,23 +156,33 @@ def _parse_plain(file: Path, text: str, ignore_columns: str) -> _Signal | None:
 
 
 def _parse_table(file: Path, text: str, ignore_columns: str) -> _Signal:
-    cells = _split_table(file, text)
-    places, ignored, notes = _select_columns(file, cells.head, ignore_columns)
-    notes += cells.notes
-    names = [cells.head[place] for place in places]
-    rows = [[row[place] for place in places] for row in cells.rows]
-    lines = cells.lines
-    if cells.has_header and rows and _is_row_of_units(rows[0]):
+    data, numbers, has_header, layout_notes = split_cells(str(file), text.encode(), "", "", _find_separator(text))
+    head = data.column_names
+    rows = [*zip(*(column.fill_null("").to_pylist() for column in data.columns), strict=True)]
+    lines = numbers.tolist()
+    if has_header and all(map(str.isdecimal, head)):  # 0, 1, … may as well be the first time step
+        rows.insert(0, tuple(head))
+        lines.insert(0, 1)
+        head = name_by_position(len(head))
+        has_header = False
+        layout_notes = ()
+    places, ignored, notes = _select_columns(file, head, ignore_columns)
+    notes += layout_notes
+    if not all(map(any, rows)):
+        notes.append("rows without any value are left out")
+    names = [head[place] for place in places]
+    lines = [*itertools.compress(lines, map(any, rows))]
+    rows = [tuple(row[place] for place in places) for row in rows if any(row)]
+    if has_header and rows and _is_row_of_units(rows[0]):
         notes.append(f"line {lines[0]} has no numbers, and is not read")
-        rows = rows[1:]
-        lines = lines[1:]
+        del rows[0], lines[0]
     if not rows:
         raise InputError(f"{file} has no numbers; remove or replace it")
     values = _parse_values(file, names, rows, lines)
-    if len(values) == 1 and not cells.has_header:
+    if len(values) == 1 and not has_header:
         values = values.T
     gaps = _interpolate_gaps(file, names, values)
-    return _Signal(values, names if cells.has_header else [], ignored, gaps, notes)
+    return _Signal(values, names if has_header else [], ignored, gaps, notes)
 
 
 def _select_columns(file: Path, head: Sequence[str], ignore_columns: str) -> tuple[list[int], list[str], list[str]]:
@@ -215,18 +220,6 @@ def _find_separator(text: str) -> str:
     return next((sign for sign in ";\t" if sign in last), "")
 
 
-def _split_table(file: Path, text: str) -> Cells:
-    """Return the cells of a file without its empty rows."""
-    cells = split_cells(str(file), text, column="", separator=_find_separator(text))
-    filled = [any(map(str.strip, row)) for row in cells.rows]
-    rows = [*itertools.compress(cells.rows, filled)]
-    lines = [*itertools.compress(cells.lines, filled)]
-    notes = cells.notes if all(filled) else (*cells.notes, "rows without any value are left out")
-    if cells.has_header and all(map(str.isdecimal, cells.head)):  # 0, 1, … may as well be the first time step
-        return Cells(name_by_position(len(cells.head)), [cells.head, *rows], [1, *lines], False, ())
-    return cells._replace(rows=rows, lines=lines, notes=notes)
-
-
 def _is_row_of_units(row: Sequence[str]) -> bool:
     """Return whether a row has no number, but units or dashes."""
     texts = [*map(clean_text, row)]
@@ -237,11 +230,10 @@ def _parse_values(file: Path, names: Sequence[str], rows: Sequence[Sequence[str]
     """Return the numbers `[T, C]` of these rows, with NaN for missing values."""
     texts = [cell.strip() if cell.isascii() else clean_text(cell) for row in rows for cell in row]
     numbers = read_numbers(texts)
-    if numbers.strange and all("," in text for text in itertools.compress(texts, ~numbers.missing)):
+    if numbers.strange.any() and all("," in text for text in itertools.compress(texts, ~numbers.missing)):
         numbers = read_numbers(texts, ",")  # a sensor does not measure only thousands
     values = numbers.values.reshape(len(rows), len(names))
-    is_wrong = ~np.isfinite(values) & ~numbers.missing.reshape(values.shape)
-    is_wrong.flat[numbers.strange] = True
+    is_wrong = (numbers.strange | np.isinf(numbers.values)).reshape(values.shape)
     if len(rows) > 1 and (textual := [*itertools.compress(names, is_wrong.mean(0) > 0.5)]):
         sample = quote_text(rows[-1][names.index(textual[0])])
         raise InputError(

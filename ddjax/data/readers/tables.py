@@ -21,6 +21,7 @@ from ddjax.data.readers.memory import TABLE_USES, open_objects
 from ddjax.data.readers.named_files import open_named_files
 from ddjax.data.readers.signal_files import are_signals
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.tabular.rearranging import drop_repeated_files
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
 from ddjax.text_files import read_text
@@ -147,7 +148,11 @@ def read_table_files(
             table._replace(data=data, parts=(part,), untyped=table.untyped.union(constants), notes=table.notes + notes)
         )
     table = concatenate_tables(path, tables)
-    return table._replace(notes=table.notes + (() if options.new else devices_notes(files)))
+    if options.new:
+        return table
+    table = drop_repeated_files(table)
+    present = {part.file for part in table.parts}
+    return table._replace(notes=table.notes + devices_notes([file for file in files if file.name in present]))
 
 
 def _name_stored_column(options: ReadOptions, file: DataFile) -> str:
@@ -185,7 +190,7 @@ DATASETS.add(
     DatasetEntry(
         "csv",
         read_tables,
-        uses=("target_column", "task", "ignore_columns", "input_key", "encoding", "comment", "sample_rate"),
+        uses=(*TABLE_USES, "encoding", "comment"),
         form="FILE.csv",
         suffixes=(".csv", ".tsv"),
         recognize=lambda path: detect_format(path) == "csv",

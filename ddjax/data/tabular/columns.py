@@ -1,15 +1,18 @@
 """Parsing of the columns of a table as numbers, dates or texts."""
 
 import datetime
+import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ddjax.data.dataset import Column
-from ddjax.data.tabular.table import Table, is_number
-from ddjax.data.texts import Numbers, no_text, quote_text, read_numbers
+from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.tabular.string_columns import iterate_marked, read_number_column
+from ddjax.data.tabular.table import Table, is_number, to_strings
+from ddjax.data.texts import Numbers, Texts, is_switch, no_text, quote_text, read_numbers
 
 MAX_CATEGORIES = 100  # of a column; one with more different texts probably holds names
 # A number behind a currency sign or before a unit, such as `$5`, `5 kg` or `5%`.
@@ -29,6 +32,7 @@ _FORMS = [
     for time in ("", " %H %M", " %H %M %S", " %H %M %S %f", " %I %M %p", " %I %M %S %p")
 ]
 _ISO = "ISO8601"
+_SAMPLE = 500  # different texts that show the format of dates
 
 
 class ParsedColumn(NamedTuple):
@@ -36,21 +40,42 @@ class ParsedColumn(NamedTuple):
 
     Attributes:
       kind: `numbers`, `dates` or `texts`.
-      numbers: the numbers; dates are days since 1970-01-01.
-      missing: whether each value is missing, `[M]` bool.
+      numbers: the numbers, and which values are missing; dates are days since 1970-01-01.
       note: remark for the user about how the column was parsed; empty if there is nothing unusual.
       unsure: a date whose day and month could be swapped, given as its row number and a text that states both
         interpretations; `None` if no date is ambiguous.
       form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
         times, and for numbers with a unit, it is a sample value with every digit replaced by 0, such as `00 kg`.
+      texts: the texts, if that is the `kind`.
+      is_written: whether the numbers were read from texts, whose meaning may depend on the other columns.
+      sentinels: the numbers that `clean_columns` has made missing.
     """
 
     kind: str
     numbers: Numbers
-    missing: np.ndarray
     note: str = ""
     unsure: tuple[int, str] | None = None
     form: str = ""
+    texts: Texts = Texts([], np.zeros(0, np.int32))
+    is_written: bool = False
+    sentinels: tuple[float, ...] = ()
+
+    @classmethod
+    def from_texts(cls, texts: Texts, note: str = "") -> "ParsedColumn":
+        """Describe a column that holds neither numbers nor dates."""
+        missing = no_text(texts.distinct)[texts.codes]
+        values = np.broadcast_to(np.nan, missing.shape)
+        return cls("texts", Numbers(values, missing, ~missing, np.zeros_like(missing)), note, texts=texts)
+
+    @property
+    def missing(self) -> np.ndarray:
+        """Whether each value is missing, `[M]` bool."""
+        return self.numbers.missing
+
+    @property
+    def values(self) -> np.ndarray:
+        """The numbers `[M]`, or the codes of the texts."""
+        return self.texts.codes if self.kind == "texts" else self.numbers.values
 
 
 def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[str, ParsedColumn]:
@@ -67,43 +92,45 @@ def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[
       target: name of the target column; its integer labels are not replaced by class names, even if the table stores
         such names.
     """
-    parsed, columns = {}, {}
-    for name in names:
+
+    def parse(name: str) -> ParsedColumn:
         if (name == target or name not in table.classes) and (typed := _read_typed(table, name)):
-            parsed[name] = typed
-        elif _are_codes(table, name, texts := table.texts(name)):
-            missing = no_text(texts)
-            parsed[name] = ParsedColumn("texts", Numbers(np.zeros(len(texts)), missing, [], 0), missing)
-        else:
-            columns[name] = texts
-    plain = {name: read_numbers(texts) for name, texts in columns.items()}
-    dates = {name: _read_numeric_dates(name, texts, plain[name]) for name, texts in columns.items()}
-    signs = {numbers.decimal for name, numbers in plain.items() if not numbers.strange and not dates[name]}
-    signs = (signs | {column.numbers.decimal for column in parsed.values()}) - {""}
-    parsed |= {name: dates[name] or _read_column(name, texts, plain[name], signs) for name, texts in columns.items()}
-    return parsed
+            return typed
+        if name not in table.untyped and _are_codes(table, name, texts := table.encode(name)):
+            return ParsedColumn.from_texts(texts)
+        return _read_written(table, name)
+
+    parsed = dict(zip(names, map_columns(parse, names, table.rows), strict=True))
+    plain = [column.numbers for column in parsed.values() if column.kind == "numbers"]
+    signs = {numbers.decimal for numbers in plain if not numbers.strange.any()} - {""}
+    return {name: _complete(table, name, column, signs) for name, column in parsed.items()}
 
 
 def parse_as_trained(table: Table, columns: Sequence[Column]) -> dict[str, ParsedColumn]:
     """Parse the columns of a new table in the same way as the columns of the training table."""
-    parsed, written = {}, {}
-    for column in columns:
-        typed = None if column.name in table.classes else _read_typed(table, column.name)
+
+    def parse(column: Column) -> ParsedColumn:
         if column.kind != "number":
-            missing = no_text(table.texts(column.name))
-            parsed[column.name] = ParsedColumn("texts", Numbers(np.zeros(table.rows), missing, [], 0), missing)
-        elif typed and (_is_date_form(column.form) if typed.kind == "dates" else not column.form):
-            parsed[column.name] = typed
-        else:
-            written[column] = table.texts(column.name)
-    plain = [read_numbers(texts) for column, texts in written.items() if not column.form]
-    signs = {numbers.decimal for numbers in plain if not numbers.strange} - {""}
-    shown = signs.pop() if len(signs) == 1 else ""
+            return ParsedColumn.from_texts(table.encode(column.name))
+        typed = None if column.name in table.classes else _read_typed(table, column.name)
+        if typed and (_is_date_form(column.form) if typed.kind == "dates" else not column.form):
+            return typed
+        if not column.form:
+            return ParsedColumn("numbers", _read_numbers(table, column.name), is_written=True)
+        texts = table.encode(column.name)
+        numbers = _read_as_trained(texts.distinct, column.form, column.decimal or usual)
+        return ParsedColumn("numbers", numbers.take(texts.codes), form=column.form)
+
     usual = next((column.decimal for column in columns if column.decimal and not column.form), "")
-    for column, texts in written.items():
-        numbers = read_as_trained(texts, column.form, ("" if column.form else shown) or column.decimal or usual)
-        parsed[column.name] = ParsedColumn("numbers", numbers, numbers.missing, form=column.form)
-    return parsed
+    parsed = dict(zip(columns, map_columns(parse, columns, table.rows), strict=True))
+    written = {column: result.numbers for column, result in parsed.items() if result.is_written}
+    signs = {numbers.decimal for numbers in written.values() if not numbers.strange.any()} - {""}
+    shown = signs.pop() if len(signs) == 1 else ""
+    for column, numbers in written.items():
+        sign = shown or column.decimal or usual
+        if sign and not numbers.decimal and any(iterate_marked(_as_strings(table, column.name))):
+            parsed[column] = ParsedColumn("numbers", _read_numbers(table, column.name, sign))
+    return {column.name: result for column, result in parsed.items()}
 
 
 def _read_typed(table: Table, name: str) -> ParsedColumn | None:
@@ -113,7 +140,7 @@ def _read_typed(table: Table, name: str) -> ParsedColumn | None:
     column = table.data[name]
     if pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
         days = _count_days(column.to_numpy())
-        return ParsedColumn("dates", Numbers(days, np.isnan(days), [], 0), np.isnan(days), _date_note(name), form=_ISO)
+        return ParsedColumn("dates", Numbers.from_values(days), _date_note(name), form=_ISO)
     if not (is_number(column.type) or pa.types.is_decimal(column.type)):
         return None
     integers = pa.types.is_integer(column.type)
@@ -121,91 +148,116 @@ def _read_typed(table: Table, name: str) -> ParsedColumn | None:
         values = column.to_numpy().astype(float, copy=False)
     else:  # through decimal digits, so that 0.1 in single precision is the number that a .csv has
         values = column.cast(pa.string()).cast(pa.float64()).to_numpy()
-    missing = np.isnan(values)
-    if integers and name in table.untyped and (values[~missing] >= 190001).all():  # may be dates, such as 20240131
+    if integers and name in table.untyped and not (values < 190001).any():  # may be dates, such as 20240131
         return None
-    return ParsedColumn("numbers", Numbers(values, missing, [], 0, "" if integers else "."), missing)
+    return ParsedColumn("numbers", Numbers.from_values(values, "" if integers else "."))
 
 
-def _are_codes(table: Table, name: str, texts: Sequence[str]) -> bool:
-    """Return whether the values of a column are category codes, such as postcodes, rather than quantities.
+def _are_codes(table: Table, name: str, texts: Texts) -> bool:
+    """Return whether a column of a format that stores types has category codes, such as postcodes.
 
-    The column must come from a format that stores types and have few distinct values. It must also have a categorical
-    type or hold only strings of digits.
+    It must have few distinct values, and either a categorical type or only strings of digits.
     """
     import pyarrow as pa
 
     stored = table.data.field(name).type
-    if name in table.untyped or len(codes := set(texts) - {""}) > min(MAX_CATEGORIES, len(texts) // 2):
+    if len(codes := {*texts.distinct} - {""}) > min(MAX_CATEGORIES, table.rows // 2):
         return False
     return pa.types.is_dictionary(stored) or name in table.classes or all(map(str.isdecimal, codes))
 
 
-def _read_numeric_dates(name: str, texts: Sequence[str], numbers: Numbers) -> ParsedColumn | None:
-    """Read a column of dates that look like numbers; return `None` for other columns."""
-    missing = numbers.missing
-    if missing.all() or not all(no or _DIGITS.fullmatch(text) for text, no in zip(texts, missing, strict=True)):
-        return None
-    if re.match(r"1\d\.", min(text for text, no in zip(texts, missing, strict=True) if not no)):  # prices near 10.2
-        return None
-    return _read_dates(name, [f"{text[:4]}-{text[4:]}" if len(text) == 6 else text for text in texts], numbers)
+def _as_strings(table: Table, name: str) -> Any:
+    import pyarrow as pa
+
+    column = table.data[name]
+    return (
+        column
+        if column.type in (pa.string(), pa.large_string())
+        else pa.chunked_array([to_strings(table.encode(name))])
+    )
 
 
-def _read_column(name: str, texts: Sequence[str], numbers: Numbers, signs: set[str]) -> ParsedColumn:
+def _read_numbers(table: Table, name: str, decimal: str = "") -> Numbers:
+    return read_number_column(_as_strings(table, name), read_numbers(table.sample(name), decimal), decimal)
+
+
+def _read_written(table: Table, name: str) -> ParsedColumn:
+    """Read a column of texts as dates, or else as far as possible as numbers."""
+    sample = table.sample(name)
+    numbers = read_numbers(sample)
+    present = [*itertools.compress(sample, ~numbers.missing)]
+    may_be_dates = all(map(_DIGITS.fullmatch, present)) if numbers.mostly else _list_date_forms(present)
+    if may_be_dates and (dates := _read_dates(name, table.encode(name))):
+        return dates
+    return ParsedColumn("numbers", read_number_column(_as_strings(table, name), numbers), is_written=True)
+
+
+def _complete(table: Table, name: str, column: ParsedColumn, signs: set[str]) -> ParsedColumn:
+    """Finish a result of `_read_written`, given the decimal `signs` of all columns."""
+    if not column.is_written:
+        return column
+    numbers = column.numbers
     note = ""
-    joined = "".join(texts) if numbers.mostly and numbers.decimal != "." else ""
-    if "." in joined or "," in joined:
-        first = next(text for text in texts if "." in text or "," in text)
+    if numbers.mostly and numbers.decimal != "." and (first := next(iterate_marked(_as_strings(table, name)), "")):
         if not numbers.decimal and len(signs) == 1:
-            numbers = read_numbers(texts, *signs)
+            numbers = _read_numbers(table, name, *signs)
         if signs != {"."} or "," in first:
-            note = f"column {name!r}: {first} is read as {numbers.values[texts.index(first)]:.10g}"
+            note = f"column {name!r}: {first} is read as {read_numbers([first], numbers.decimal).values[0]:.10g}"
     if numbers.missing.all():  # also of texts such as `none`
-        return ParsedColumn("texts", numbers, no_text(texts))
-    if not numbers.strange:
-        return ParsedColumn("numbers", numbers, numbers.missing, note)
-    return _read_dates(name, texts, numbers) or _read_quantities(name, texts, numbers, signs)
+        return ParsedColumn.from_texts(table.encode(name))
+    if not numbers.strange.any():
+        return ParsedColumn("numbers", numbers, note)
+    return _read_quantities(name, table.encode(name), numbers, signs)
 
 
-def _read_dates(name: str, texts: Sequence[str], numbers: Numbers) -> ParsedColumn | None:
-    """Parse a column as dates; return `None` unless more than half of its texts are dates in one common format."""
-    present = [text for text, missing in zip(texts, numbers.missing, strict=True) if not missing]
-    if ":" in present[0][:4]:  # a time of day, such as 10:11:12
-        return None
-    sample = [_without_signs(text) for text in present[:20]]
-    forms = [form for form in _FORMS if 2 * sum(_matches_format(text, form) for text in sample) > len(sample)]
-    if "." in present[0]:  # where people write points, the day comes first
+def _list_date_forms(texts: Sequence[str]) -> list[str]:
+    """List the formats that the first of these texts may have, if they are dates."""
+    if not texts or ":" in texts[0][:4]:  # a time of day, such as 10:11:12
+        return []
+    sample = [_without_signs(text) for text in texts[:20] if re.search(r"\d\d", text)]
+    forms = [form for form in _FORMS if 2 * sum(_matches_format(text, form) for text in sample) > len(texts[:20])]
+    if "." in texts[0]:  # where people write points, the day comes first
         forms = [form for form in forms if not form.startswith("%m %d")]
-    iso = present[0][:4].isdecimal()
-    if not forms and not iso:
-        return None
-    import pandas as pd  # slow to import
+    return [_ISO, *forms] if texts[0][:4].isdecimal() else forms
 
-    column = pd.Series(texts).mask(numbers.missing)
-    plain = column.map({text: _without_signs(text) for text in set(present)}) if forms else column
-    columns = [(plain, form) for form in forms]
-    if iso:
-        columns.insert(0, (column, _ISO))
-    readings: list[np.ndarray] = []
-    for dates, form in columns:
-        readings.append(_days_since_epoch(dates, form))
-        if form == _ISO and not np.isnan(readings[0][~numbers.missing]).any():
-            break
-    place = max(range(len(readings)), key=lambda place: np.isfinite(readings[place]).sum())
-    best = readings[place]
-    form = columns[place][1]
-    strange = np.flatnonzero(np.isnan(best) & ~numbers.missing)
-    if 2 * len(strange) >= len(present):
+
+def _read_dates(name: str, texts: Texts) -> ParsedColumn | None:
+    """Parse a column as dates; return `None` unless more than half of its texts are dates in one common format."""
+    written = texts.distinct
+    sample = read_numbers(written[:_SAMPLE])
+    if sample.mostly:
+        present = [*itertools.compress(written, ~read_numbers(written).missing)]
+        if not all(map(_DIGITS.fullmatch, present)) or re.match(r"1\d\.", min(present)):  # prices near 10.2
+            return None
+        written = [f"{text[:4]}-{text[4:]}" if len(text) == 6 and text.isdecimal() else text for text in written]
+    forms = _list_date_forms([*itertools.compress(written, ~sample.missing)])
+    if not forms:
+        return None
+    spread = written[:: len(written) // _SAMPLE + 1]
+    matches = {form: np.isfinite(_days_since_epoch(spread, form)).sum() for form in forms}
+    forms = [form for form in forms if matches[form] == max(matches.values())]
+    readings = {form: _days_since_epoch(written, form) for form in (forms[:1] if _ISO in forms else forms)}
+    form = max(readings, key=lambda form: np.isfinite(readings[form]).sum())
+    best = readings[form]
+    numbers = _mark_other_texts(best, written).take(texts.codes)
+    if not numbers.mostly:
         return None
     unsure = None
-    for days in readings:
-        differ = np.flatnonzero((days != best) & np.isfinite(best) & np.isfinite(days))
-        if len(differ) and np.isnan(days).sum() == np.isnan(best).sum():
-            row = int(differ[0])
-            meanings = (datetime.date(1970, 1, 1) + datetime.timedelta(read[row]) for read in (best, days))
+    for days in readings.values():
+        differ = (days != best) & np.isfinite(best) & np.isfinite(days)
+        if differ.any() and np.isnan(days).sum() == np.isnan(best).sum():
+            row = int(differ[texts.codes].argmax())
+            meanings = (datetime.date(1970, 1, 1) + datetime.timedelta(read[texts.codes[row]]) for read in (best, days))
             unsure = row, " or ".join(map(str, meanings))
-    days_read = Numbers(best, numbers.missing, strange.tolist(), 0)
-    return ParsedColumn("dates", days_read, numbers.missing, _date_note(name), unsure, form)
+    return ParsedColumn("dates", numbers, _date_note(name), unsure, form)
+
+
+def _mark_other_texts(values: np.ndarray, texts: Sequence[str]) -> Numbers:
+    """Say of each text whose value is NaN whether it is missing or strange."""
+    failed = np.isnan(values)
+    missing = failed.copy()
+    missing[failed] = read_numbers([texts[place] for place in np.flatnonzero(failed)]).missing
+    return Numbers(values, missing, failed & ~missing, np.zeros_like(failed))
 
 
 def _date_note(name: str) -> str:
@@ -224,12 +276,12 @@ def _count_days(times: np.ndarray) -> np.ndarray:
     return (times.astype("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "D")
 
 
-def _days_since_epoch(dates: Any, form: str) -> np.ndarray:
-    """Convert a pandas column of dates in the format `form` to days since 1970-01-01, `[M]`; other texts give NaN."""
-    import pandas as pd
+def _days_since_epoch(texts: Sequence[str], form: str) -> np.ndarray:
+    """Convert dates in the format `form` to days since 1970-01-01, `[M]`; other texts give NaN."""
+    import pandas as pd  # slow to import
 
-    read = pd.to_datetime(dates, format=form, errors="coerce", utc=True).dt.tz_localize(None)
-    return _count_days(read.to_numpy())
+    dates = np.array(texts if form == _ISO else [*map(_without_signs, texts)], object)
+    return _count_days(pd.to_datetime(dates, format=form, errors="coerce", utc=True).tz_localize(None).to_numpy())
 
 
 def _without_signs(text: str) -> str:
@@ -245,30 +297,33 @@ def _matches_format(text: str, form: str) -> bool:
         return False
 
 
-def _read_quantities(name: str, texts: Sequence[str], numbers: Numbers, signs: set[str]) -> ParsedColumn:
+def _read_quantities(name: str, texts: Texts, numbers: Numbers, signs: set[str]) -> ParsedColumn:
     """Read a column as times, or as numbers with a common unit; if that fails, keep it as texts or plain numbers."""
-    present = list(dict.fromkeys(text for text, no in zip(texts, numbers.missing, strict=True) if not no))
-    parts = {text: part for text in present if (part := _parse_quantity(text))}
-    if len(parts) == len(present) and len({unit for _, unit in parts.values()}) == 1:
-        plain = [parts[text][0] if text in parts else "" for text in texts]
-        read = read_numbers(plain)
-        if not read.decimal and len(signs) == 1:
-            read = read_numbers(plain, *signs)
-        if not read.strange:
-            note = f"column {name!r}: {present[-1]!r} is read as {read.values[texts.index(present[-1])]:.10g}"
-            return ParsedColumn("numbers", read, read.missing, note, form=re.sub(r"\d", "0", present[-1]))
-    if numbers.mostly:
-        return ParsedColumn("numbers", numbers, numbers.missing)
+    is_present = np.bincount(texts.codes[~numbers.missing], minlength=len(texts.distinct)) > 0
+    present = [*itertools.compress(texts.distinct, is_present)]
+    parts = dict(zip(present, itertools.takewhile(bool, map(_parse_quantity, present)), strict=False))
+    if len(parts) == len(present) and len({part[1] for part in parts.values() if part}) == 1:
+        read = _read_magnitudes(texts.distinct, parts, next(iter(signs)) if len(signs) == 1 else "")
+        if not read.strange.any():
+            note = f"column {name!r}: {present[-1]!r} is read as {read.values[is_present][-1]:.10g}"
+            return ParsedColumn("numbers", read.take(texts.codes), note, form=re.sub(r"\d", "0", present[-1]))
+    if numbers.mostly and not is_switch(present):
+        return ParsedColumn("numbers", numbers)
     forms = [re.sub(r"[\d.,]+", "0", text) for text in present]
     examples = " and ".join(map(quote_text, [*dict(zip(forms, present, strict=True)).values()][:2]))
     note = f"column {name!r} holds texts such as {examples}, which are not read as numbers or dates"
-    return ParsedColumn(
-        "texts", numbers, no_text(texts), note if 2 * sum("0" in form for form in forms) > len(forms) else ""
-    )
+    return ParsedColumn.from_texts(texts, note if 2 * sum("0" in form for form in forms) > len(forms) else "")
 
 
-def read_as_trained(texts: Sequence[str], form: str, sign: str) -> Numbers:
-    """Parse new values of a numeric or date column in the format that the column had in training.
+def _read_magnitudes(texts: Sequence[str], parts: Mapping[str, Any], sign: str) -> Numbers:
+    """Read the numbers in the `parts` of texts; `sign` is the decimal separator if they leave it open."""
+    plain = [parts[text][0] if text in parts else "" for text in texts]
+    numbers = read_numbers(plain)
+    return read_numbers(plain, sign) if sign and not numbers.decimal else numbers
+
+
+def _read_as_trained(texts: list[str], form: str, sign: str) -> Numbers:
+    """Parse new dates, times or numbers with a unit in the format that their column had in training.
 
     New dates may have another format if that format is unambiguous. For example, if the training dates were written
     like 31/01/2024, the new date 2024-01-31 is accepted, and the ambiguous 01/02/2024 is read as 1 February.
@@ -278,33 +333,14 @@ def read_as_trained(texts: Sequence[str], form: str, sign: str) -> Numbers:
       form: format that the column had in training (see `ParsedColumn.form`).
       sign: decimal separator to assume if the texts are ambiguous; empty if it is unknown.
     """
-    numbers = read_numbers(texts)
-    if not numbers.missing.all() and _is_date_form(form):
-        return _read_dates_as_trained(texts, form, numbers)
-    if not form:
-        return read_numbers(texts, sign) if sign and not numbers.decimal else numbers
+    if _is_date_form(form):
+        days = _mark_other_texts(_days_since_epoch(texts, form), texts)
+        reading = days.strange.any() and _read_dates("", Texts(texts, np.arange(len(texts))))
+        return reading.numbers if reading and not reading.unsure else days
     unit = (_parse_quantity(form) or ("", ()))[1]
-    parts = {text: part[0] for text in set(texts) if (part := _parse_quantity(text)) and part[1] == unit}
-    plain = [parts.get(text, "") for text in texts]
-    read = read_numbers(plain)
-    if sign and not read.decimal:
-        read = read_numbers(plain, sign)
-    strange = [row for row, text in enumerate(texts) if text not in parts and not numbers.missing[row]]
-    return read._replace(missing=numbers.missing, strange=sorted([*read.strange, *strange]))
-
-
-def _read_dates_as_trained(texts: Sequence[str], form: str, numbers: Numbers) -> Numbers:
-    """Parse dates in the format `form` of the training dates; if that fails, infer their format from the texts."""
-    import pandas as pd  # slow to import
-
-    column = pd.Series(texts, dtype=object).mask(numbers.missing)
-    days = _days_since_epoch(column if form == _ISO else column.map(_without_signs, na_action="ignore"), form)
-    strange = np.flatnonzero(np.isnan(days) & ~numbers.missing).tolist()
-    if strange:
-        reading = _read_numeric_dates("", texts, numbers) or _read_dates("", texts, numbers)
-        if reading and not reading.unsure:
-            return reading.numbers
-    return Numbers(days, numbers.missing, strange, 0)
+    parts = {text: part for text in texts if (part := _parse_quantity(text)) and part[1] == unit}
+    numbers = _read_magnitudes(texts, parts, sign)
+    return _mark_other_texts(np.where(numbers.strange, np.nan, numbers.values), texts)
 
 
 def _parse_quantity(text: str) -> tuple[str, tuple] | None:

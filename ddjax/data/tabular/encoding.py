@@ -1,7 +1,7 @@
 """Conversion of the columns of a table to model inputs, targets, and the owners of the rows (such as users)."""
 
 import collections
-import re
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -9,19 +9,17 @@ import numpy as np
 
 from ddjax.commands import quote
 from ddjax.data.dataset import Column
-from ddjax.data.labels import differ_in_case
-from ddjax.data.preprocessing.sentinels import sentinel_notes
+from ddjax.data.preprocessing.parallel import map_columns
 from ddjax.data.readers.formats import find_medium
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_string
-from ddjax.data.texts import no_text, quote_text, read_numbers
+from ddjax.data.texts import Texts, fold_spellings, no_text, quote_text, read_numbers
 from ddjax.errors import InputError
 from ddjax.phrases import format_count
 
 _LARGEST = 1e100  # far below 1e154, beyond which squares are infinite
-_IDENTIFIER = re.compile(r"(.*[\W_])?(?i:id)|.*[a-z](Id|ID)")  # names such as patient_id and PassengerId
-
+_BLOCK_NUMBERS = 2**17  # that are transposed at a time, within the cache
 _MOST_REASONS = 5
 
 
@@ -39,12 +37,17 @@ def fit_columns(
 
     Return the encoding of each column, and notes for the user.
 
-    For a numeric column, `Column.filled` (the replacement for missing values) is left as NaN; `impute_median` later
-    sets it to the median.
-
     Raises:
       InputError: columns have no value, malformed values, or too many different texts; the message names them all.
     """
+    is_training = np.zeros(table.rows, bool)
+    is_training[train] = True
+
+    def fit(name: str) -> Column | _Fault:
+        return _find_fault(table, name, parsed[name]) or _fit_column(name, parsed[name], is_training)
+
+    inputs = [name for name in parsed if name != roles.target]
+    fitted = dict(zip(inputs, map_columns(fit, inputs, table.rows), strict=True))
     columns = list[Column]()
     notes = list[str]()
     faults: dict[str, _Fault] = {}
@@ -53,39 +56,55 @@ def fit_columns(
             columns.append(Column(name, "ignored", why=roles.ignored[name]))
         elif name == roles.input:
             columns.append(Column(name, "text"))
-        elif name not in (*parsed, roles.target):
+        elif name not in parsed and name != roles.target:
             faults[name] = _Fault(f"holds {table.data.field(name).type}, not single numbers or texts")
         elif name != roles.target:
-            column = _find_fault(table, name, parsed[name]) or _fit_column(table, name, parsed[name], train)
+            column = fitted[name]
             if isinstance(column, _Fault):
                 faults[name] = column
                 continue
             columns.append(column)
             notes += filter(None, [parsed[name].note])
             if column.categories:
-                notes += _category_notes(table, name, table.texts(name), column.categories)
-            else:
-                notes += _number_notes(name, parsed[name])
+                notes += _category_notes(table, name, parsed[name].texts, column.categories)
     if faults:
-        raise _unusable_columns_error(table, faults, [name for name, why in roles.ignored.items() if why == "asked"])
+        raise _unusable_columns_error(table, faults, roles)
     return tuple(columns), notes
 
 
-def _fit_column(table: Table, name: str, column: ParsedColumn, train: np.ndarray) -> Column | _Fault:
-    missing = int(column.missing.sum())
-    present = train[~column.missing[train]]
+def _fit_column(name: str, column: ParsedColumn, is_training: np.ndarray) -> Column | _Fault:
+    missing = int(np.count_nonzero(column.missing))
+    present = column.values[is_training & ~column.missing]
     if column.kind != "texts" and len(present):
-        return Column(name, "number", missing, np.nan, (), "", column.numbers.decimal, column.form)
-    texts = table.texts(name)
-    categories = tuple(sorted({texts[row] for row in present.tolist()}))
+        median = _compute_median(present)
+        return Column(name, "number", missing, median, (), "", column.numbers.decimal, column.form, column.sentinels)
+    texts = column.texts.distinct
+    categories = tuple(sorted(itertools.compress(texts, np.bincount(present.astype(int)))))
     if categories and len(categories) <= min(MAX_CATEGORIES, len(present) // 2):
         return Column(name, "category", missing, categories=categories)
-    if len(categories) <= MAX_CATEGORIES and 2 * len(present) < len(train):
+    if len(categories) <= MAX_CATEGORIES and 2 * len(present) < is_training.sum():
         count = f"a value in only {len(present)}" if len(present) else "no value in any"
-        return _Fault(f"has {count} of the {len(train)} training rows")
+        return _Fault(f"has {count} of the {is_training.sum()} training rows")
     spelling = column.note.partition(" holds ")[2] if max(map(len, texts)) <= 30 else ""
     remedy = f"--input_key={quote(name)} to learn from texts" + (f" (it holds {spelling})" if spelling else "")
     return _Fault(f"has {len(categories)} different texts, too many for categories", remedy)
+
+
+def _compute_median(values: np.ndarray) -> float:
+    """Reorder the values, and return their median; `np.median` takes five times as long."""
+    middle = len(values) // 2
+    values.partition(middle)
+    return float(values[middle] if len(values) % 2 else (values[:middle].max() + values[middle]) / 2)
+
+
+def refuse_target_leaks(table: Table, leaks: Sequence[str], roles: Roles) -> None:
+    """Raise `InputError` for the columns that give the target away, unless the user keeps them."""
+    if names := [name for name in leaks if name not in roles.verbatim]:
+        remedy = (
+            f"--keep_columns={quote('+'.join([*roles.verbatim, *names]))} if such values are known before the target"
+        )
+        fault = _Fault(f"determines the target {roles.target!r}", remedy)
+        raise _unusable_columns_error(table, dict.fromkeys(names, fault), roles)
 
 
 def refuse_missing_files(table: Table, inputs: Sequence[str]) -> None:
@@ -95,7 +114,7 @@ def refuse_missing_files(table: Table, inputs: Sequence[str]) -> None:
         if (
             sample
             and all(find_medium((text.strip(),)) for text in sample)
-            and 2 * len({*table.texts(name)}) > table.rows
+            and 2 * len(table.encode(name).distinct) > table.rows
         ):
             raise InputError(
                 f"{table.path}: column {name!r} names files that were not found, such as {sample[0]!r}; set --dataset "
@@ -104,8 +123,9 @@ def refuse_missing_files(table: Table, inputs: Sequence[str]) -> None:
             )
 
 
-def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], ignored: Sequence[str]) -> InputError:
-    """Name the columns and their faults, with the flag that leaves out both them and the `ignored` ones."""
+def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], roles: Roles) -> InputError:
+    """Name the columns and their faults, with the flag that leaves out both them and those that it has named."""
+    ignored = [name for name, why in roles.ignored.items() if why == "asked"]
     reasons = [f"column {name!r} {fault.reason}" for name, fault in faults.items()]
     if len(reasons) > _MOST_REASONS:
         reasons[_MOST_REASONS - 1 :] = [f"{len(reasons) - _MOST_REASONS + 1} more columns are unusable"]
@@ -115,53 +135,71 @@ def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], ignored:
 
 
 def encode_columns(
-    table: Table,
-    parsed: Mapping[str, ParsedColumn],
-    columns: Sequence[Column],
-    rows: str = "rows",
-) -> tuple[np.ndarray, list[str]]:
-    """Encode all rows of a table as inputs `[M, P]`, with NaN for missing numbers; also return notes for the user.
+    table: Table, parsed: Mapping[str, ParsedColumn], columns: Sequence[Column], places: np.ndarray, rows: str = "rows"
+) -> tuple[np.ndarray, np.ndarray | None, list[str]]:
+    """Encode all rows of a table as inputs `[M, P]`, with medians in the place of missing numbers.
 
     Args:
       table: training rows, test rows or new rows.
       parsed: each input column, parsed as numbers, dates or texts.
       columns: encoding of the columns, from `fit_columns`.
+      places: the position `[M]` that each row gets among the inputs.
       rows: name for the rows, such as `test rows`, that is used in warnings about unknown categories.
+
+    Returns:
+      The inputs, the mask `[M, P]` of the missing numbers or `None` if there are none, and notes for the user.
 
     Raises:
       InputError: a numeric column holds a text that is not a number.
     """
-    inputs, notes = [], []
+    x = np.empty((table.rows, len(list_input_names(columns))))
+    mask = np.zeros(x.shape, bool)
+    has_gaps = False
+    features: list[np.ndarray] = []
+    notes = []
     for column in columns:
         if column.kind == "number":
-            numbers = parsed[column.name].numbers
-            if numbers.strange:
+            values, missing, strange, *_ = parsed[column.name].numbers
+            if strange.any():
                 form = f"values written like {column.form!r}" if column.form else "plain numbers"
-                cell = _quote_cell(table, column.name, numbers.strange[0])
+                cell = _quote_cell(table, column.name, int(strange.argmax()))
                 raise InputError(
                     f"{table.path}: column {column.name!r} holds {cell}, but the training rows hold {form}"
                 )
-            inputs.append(numbers.values[None])
+            if missing.any():
+                has_gaps = True
+                mask[places[missing], len(features)] = True
+                values = np.where(missing, column.filled or 0.0, values)
+            features.append(values)
         elif column.kind == "category":
-            texts = table.texts(column.name)
+            texts = parsed[column.name].texts
             missing = parsed[column.name].missing
-            codes = np.where(missing, -1, _match_categories(texts, column.categories))
+            codes = np.where(missing, -1, _match_categories(texts.distinct, column.categories)[texts.codes])
             if len(unknown := np.flatnonzero((codes < 0) & ~missing)):
                 notes.append(
                     f"column {column.name!r}: {len(unknown)} of the {rows} "
                     f"{'has a text' if len(unknown) == 1 else 'have texts'} that no training row has (the first is "
                     f"{_quote_cell(table, column.name, int(unknown[0]))}); all inputs of the column are 0 there"
                 )
-            inputs.append(codes == np.arange(len(column.categories))[:, None])
-    return np.concatenate(inputs, dtype=float).T.copy(), notes
+            features += [codes == code for code in range(len(column.categories))]
+    step = max(2048, _BLOCK_NUMBERS // len(features))
+
+    def fill_block(start: int) -> None:
+        block = slice(start, start + step)
+        x[places[block]] = np.array([feature[block] for feature in features], float).T
+
+    map_columns(fill_block, range(0, table.rows, step), table.rows)
+    return x, mask if has_gaps else None, notes
 
 
-def _match_categories(texts: Sequence[str], categories: Sequence[str]) -> list[int]:
-    """Return the place of each text's category, or −1; letter case matters only where it tells categories apart."""
+def _match_categories(texts: Sequence[str], categories: Sequence[str]) -> np.ndarray:
+    """Return the place of each text's category, or −1; a spelling matters only where it tells categories apart."""
+    keys = fold_spellings([*categories, *texts])
+    spellings = collections.Counter(keys[: len(categories)])
     places = {category: place for place, category in enumerate(categories)}
-    spellings = collections.Counter(map(str.casefold, categories))
-    folded = {text.casefold(): place for text, place in places.items() if spellings[text.casefold()] == 1}
-    return [places.get(text, folded.get(text.casefold(), -1)) for text in texts]
+    folded = {key: place for place, key in enumerate(keys[: len(categories)]) if spellings[key] == 1}
+    pairs = zip(texts, keys[len(categories) :], strict=True)
+    return np.array([places.get(text, folded.get(key, -1)) for text, key in pairs], np.int32)
 
 
 def list_input_names(columns: Sequence[Column]) -> list[str]:
@@ -185,12 +223,11 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
     A column is unusable if it is empty, mixes texts with numbers or dates, has dates whose day and month are ambiguous,
     or has an extremely large number.
     """
-    strange = column.numbers.strange
     if column.missing.all():
         return _Fault("has no value")
     if column.kind == "texts":
         return None
-    if strange:
+    if len(strange := np.flatnonzero(column.numbers.strange)):
         more = f" and {len(strange) - 1} more texts" if len(strange) > 1 else ""
         reason = f"holds {column.kind}, except {_quote_cell(table, name, strange[0])}{more}"
         return _Fault(reason, f"write plain {column.kind}, and leave missing ones empty")
@@ -199,33 +236,18 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
         return _Fault(
             f"holds {_quote_cell(table, name, row)}, which may be {meanings}", "write dates as year-month-day"
         )
-    if (enormous := np.abs(column.numbers.values) > _LARGEST).any():
+    if (enormous := (column.values > _LARGEST) | (column.values < -_LARGEST)).any():
         reason = f"holds {_quote_cell(table, name, int(enormous.argmax()))}, which is beyond {_LARGEST:g}"
         return _Fault(reason, "correct this number, or leave it empty if it is missing")
     return None
 
 
-def _number_notes(name: str, column: ParsedColumn) -> Iterator[str]:
-    """Yield warnings if a column seems to hold placeholders for missing values (such as −999) or row identifiers."""
-    values = column.numbers.values
-    yield from sentinel_notes(f"column {name!r}", values[~column.missing, None], "leave it empty")
-    if column.kind != "numbers" or (values != np.round(values)).any():  # consecutive dates are usual
-        return
-    # Fewer than one in a thousand samples of measurements would lack equal values in so small a range.
-    dense = len(values) ** 2 > 14 * (np.ptp(values) + 1)
-    if (np.diff(values) == 1).all():
-        yield f"column {name!r} seems to number the rows; --ignore_columns={name} leaves it out"
-    elif (dense or _IDENTIFIER.fullmatch(name)) and len(np.unique(values)) == len(values):
-        yield f"column {name!r} seems to hold unique identifiers; --ignore_columns={name} leaves it out"
-
-
-def _category_notes(table: Table, name: str, texts: list[str], categories: Sequence[str]) -> Iterator[str]:
-    yield from (f"column {name!r}: {note}" for note in differ_in_case("texts", categories))
-    counts = collections.Counter(texts)
-    if once := [text for text in categories if counts[text] == 1]:
+def _category_notes(table: Table, name: str, texts: Texts, categories: Sequence[str]) -> Iterator[str]:
+    if once := sorted({*itertools.compress(texts.distinct, texts.count_rows() == 1)}.intersection(categories)):
+        row = int(np.argmax(texts.codes == texts.distinct.index(once[0])))
         yield (
             f"column {name!r}: {len(once)} of {len(categories)} texts occur in a single row (the first is "
-            f"{_quote_cell(table, name, texts.index(once[0]))})"
+            f"{_quote_cell(table, name, row)})"
         )
 
 
@@ -247,10 +269,9 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
         raise InputError(f"{table.path}: column {name!r} {fault.reason}; {fault.remedy or 'choose another target'}")
     if column.kind != "texts":
         return column.numbers.values
-    texts = table.texts(name)
-    if column.note and 2 * len(set(texts)) > len(texts):
+    if column.note and 2 * len(column.texts.distinct) > table.rows:
         raise InputError(f"{table.path}: {column.note}; write plain numbers")
-    return np.array(texts)
+    return np.array(column.texts.distinct)[column.texts.codes]
 
 
 def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, ...]]:
@@ -262,35 +283,24 @@ def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, 
     If `name` is empty and the table has a file per device, these devices are the owners. Without owners, the result is
     `(None, ())`.
     """
-    texts = table.texts(name) if name else table.by_row("device")
-    if not texts:
+    if name:
+        texts, codes = table.encode(name)
+    else:
+        parts = [part for part in table.parts if part.device and len(part.lines)]
+        rows = np.repeat(np.arange(len(parts)), [len(part.lines) for part in parts])
+        texts, codes = Texts([], rows).merge([part.device for part in parts])
+    if not len(codes):
         return None, ()
     numbers = read_numbers(texts)
-    missing = numbers.missing if numbers.mostly else no_text(texts)
+    missing = numbers.missing if numbers.take(codes).mostly else no_text(texts)
     if name and missing.any():
         raise InputError(
-            f"{table.path}: the owner {name!r} is missing on {table.at(int(missing.argmax()))}; fill it in, or "
+            f"{table.path}: the owner {name!r} is missing on {table.at(int(missing[codes].argmax()))}; fill it in, or "
             "remove the row"
         )
     owners, place = np.unique(numbers.values, return_inverse=True)
     # The files 1.1.csv and 1.10.csv are two devices, and long identifiers differ beyond the precision of a number.
-    merged = len(owners) < len(set(texts)) and (not name or np.abs(owners).max() >= 2**53)
-    if numbers.strange or numbers.missing.any() or merged:
+    merged = len(owners) < len(texts) and (not name or np.abs(owners).max() >= 2**53)
+    if (numbers.strange | numbers.missing).any() or merged:
         owners, place = np.unique(texts, return_inverse=True)
-    return place, tuple(f"{value:.16g}" if isinstance(value, float) else str(value) for value in owners)
-
-
-def target_leak_notes(
-    table: Table, parsed: Mapping[str, ParsedColumn], roles: Roles, target: np.ndarray
-) -> Iterator[str]:
-    """Yield a warning for each input column that copies the target `[M]` or maps one-to-one to its classes."""
-    classes, labels = np.unique(target, return_inverse=True)
-    for name in roles.remaining:
-        values = np.array(table.texts(name)) if parsed[name].kind == "texts" else parsed[name].numbers.values
-        leaks = values.dtype.kind == target.dtype.kind and np.array_equal(values, target)
-        if 2 * len(classes) <= len(values) and len(np.unique(values[: 2 * len(classes)])) <= len(classes):
-            different, codes = np.unique(values, return_inverse=True)
-            leaks |= len(different) == len(classes) == len(np.unique(codes * len(classes) + labels))
-        if leaks:
-            remedy = f"to leave it out of the inputs, use --ignore_columns={name}"
-            yield f"column {name!r} determines {roles.target!r}; {remedy}"
+    return place[codes], tuple(f"{value:.16g}" if isinstance(value, float) else str(value) for value in owners)

@@ -1,22 +1,25 @@
 """Changes to the rows and columns of a table that precede the choice of its inputs and its target."""
 
 import contextlib
+import itertools
 import re
 from functools import partial
 
 import numpy as np
 
 from ddjax.commands import quote
+from ddjax.data.copies import find_copies
 from ddjax.data.examples import Splits, interpret_split
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.registry import ReadOptions
-from ddjax.data.tabular.table import Table, find_column, find_target_column, is_string, parse_column_names
+from ddjax.data.tabular.table import Table, find_column, find_target_column, is_number, is_string, parse_column_names
 from ddjax.data.texts import read_numbers
 from ddjax.errors import InputError
 
 _SPLIT_COLUMN = re.compile(r"split|(sub|data.?)?sets?$|usage|partition", re.IGNORECASE)
 _MOST_SPLITS = 6
+_FEWEST_REPEATED = 10  # rows of a file; fewer may occur in another by chance
 
 
 def list_reserved_columns(table: Table, options: ReadOptions) -> set[str]:
@@ -37,7 +40,7 @@ def find_split_column(table: Table, options: ReadOptions) -> str:
             continue
         is_named = _SPLIT_COLUMN.search(name)
         if is_named or interpret_split(str(column[0])):
-            values = {*table.texts(name)}
+            values = table.encode(name).distinct
             meanings = {*map(interpret_split, values)} if len(values) <= _MOST_SPLITS else set()
             if meanings - {""} > {"train"} and (is_named or "" not in meanings):
                 return name
@@ -134,6 +137,46 @@ def merge_one_hot_labels(table: Table, options: ReadOptions) -> Table:
     note = f"the columns {join_names(names)} are one-hot labels"
     table = table._replace(data=table.data.drop_columns(names), notes=(*table.notes, note))
     return table.add_column(target, pa.array(np.array(names)[marks.argmax(1)]))
+
+
+def drop_repeated_files(table: Table) -> Table:
+    """Leave out each file whose rows all occur in a larger file, as those of NSL-KDD's `KDDTest-21` do."""
+    sizes = np.array([len(part.lines) for part in table.parts])
+    starts = (np.cumsum(sizes) - sizes)[(sizes >= _FEWEST_REPEATED) & (sizes < sizes.max())]
+    names = [name for name in table.names if table.kind(name) == "values"] if len(starts) else []
+    if len(names) < len(table.names) or not _may_recur(table, starts):
+        return table
+    originals = find_copies([table.encode(name).codes for name in names])
+    if originals is None:
+        return table
+    files = np.repeat(np.arange(len(sizes)), sizes)
+    largest = np.zeros(table.rows, int)
+    np.maximum.at(largest, originals, sizes[files])
+    is_repeated = np.bincount(files, largest[originals] > sizes[files], len(sizes)) == np.maximum(
+        sizes, _FEWEST_REPEATED
+    )
+    if not is_repeated.any():
+        return table
+    repeated = [part.file for part in itertools.compress(table.parts, is_repeated)]
+    table = table.select_rows(~is_repeated[files])
+    parts = tuple(itertools.compress(table.parts, ~is_repeated))
+    if len(parts) == 1:
+        parts = (parts[0]._replace(device=""),)
+    note = f"files that only repeat rows of a larger file are not read: {join_names(repeated)}"
+    return table._replace(parts=parts, notes=(*table.notes, note))
+
+
+def _may_recur(table: Table, rows: np.ndarray) -> bool:
+    """Return false only if these rows occur nowhere else; few columns usually show this."""
+    import pyarrow.compute as pc
+
+    candidates = table.data
+    for name in table.names:
+        if is_string(table.data[name].type) or is_number(table.data[name].type):
+            candidates = candidates.filter(pc.is_in(candidates[name], table.data[name].take(rows).combine_chunks()))
+        if len(candidates) == len(rows):
+            return False
+    return True
 
 
 def drop_unlabelled_rows(table: Table, target: str) -> Table:

@@ -2,9 +2,11 @@
 
 from typing import NamedTuple
 
+from ddjax.commands import quote
 from ddjax.data.labels import NEXT_TOKEN, join_names
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.columns import MAX_CATEGORIES, parse_columns
+from ddjax.data.tabular.leaks import is_named_identifier
 from ddjax.data.tabular.table import (
     Table,
     find_column,
@@ -28,6 +30,7 @@ class Roles(NamedTuple):
       remaining: columns that have no other role, and that the user did not leave out.
       ignored: reason why each ignored column is ignored, by column name (see `Column.why`). A column counts as ignored
         if it is neither an input nor the target.
+      verbatim: columns that the user keeps as they are written.
     """
 
     input: str
@@ -35,6 +38,7 @@ class Roles(NamedTuple):
     owner: str
     remaining: tuple[str, ...]
     ignored: dict[str, str]
+    verbatim: tuple[str, ...] = ()
 
     @property
     def used(self) -> list[str]:
@@ -75,6 +79,17 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
     ignored |= dict.fromkeys(table.unnamed, "it has no name, like the column of row numbers that pandas writes")
     ignored |= {owner: "it contains the owners of the rows"} if owner else {}
     remaining = [name for name in names if name not in ignored and name not in (target, source, *source.split("+"))]
+    verbatim = parse_column_names(options.keep_columns, names)
+    if not (options.unlabeled or options.new):
+        verbatim = [find_column("column to keep", name, [*remaining, target]) for name in verbatim]
+        identifiers = [
+            name
+            for name in remaining
+            if name not in (*verbatim, *table.file_names) and is_named_identifier(table, name)
+        ]
+        if target and not source and len(identifiers) < len(remaining):
+            ignored |= {name: explain_identifiers(name) for name in identifiers}
+            remaining = [name for name in remaining if name not in identifiers]
     source = source or _find_input(table, remaining, options.task)
     if not source and len(remaining) <= (1 if target else 2):
         texts = [name for name in remaining if _holds_free_text(table, name)]
@@ -104,7 +119,12 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
     if source:
         ignored |= dict.fromkeys(names, "--input_key names the only input")
     ignored = {name: ignored[name] for name in names if name in ignored and name not in (source, target)}
-    return Roles(source, target, owner, tuple(remaining), ignored)
+    return Roles(source, target, owner, tuple(remaining), ignored, tuple(verbatim))
+
+
+def explain_identifiers(name: str) -> str:
+    """Say why a column of identifiers is no input."""
+    return f"it identifies the rows; --keep_columns={quote(name)} makes it an input"
 
 
 def _find_input(table: Table, names: list[str], task: str) -> str:
@@ -128,8 +148,9 @@ def _holds_free_text(table: Table, name: str) -> bool:
     """Return whether a column has sentences that are no dates or quantities, and too many for categories."""
     if not is_string(table.data[name].type):
         return False
-    texts = table.texts(name)
-    if not _has_sentences(texts) or len({*texts}) <= min(MAX_CATEGORIES, len(texts) // 2):
+    if not _has_sentences(table.sample(name)) or len(table.encode(name).distinct) <= min(
+        MAX_CATEGORIES, table.rows // 2
+    ):
         return False
     return parse_columns(table, [name])[name].kind == "texts"
 

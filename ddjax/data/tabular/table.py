@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from ddjax.data.labels import join_names
-from ddjax.data.texts import clean_text
+from ddjax.data.texts import Texts, clean_text
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.phrases import format_count
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
+_SAMPLE = 50  # cells that show how a column is written
 _UNNAMED = re.compile(r"__index_level_\d+__|Unnamed: .*|")  # names that pandas gives to columns without a name
 
 
@@ -113,7 +114,19 @@ class Table(NamedTuple):
         return "values" if not depth or (depth == 1 and is_string(inner)) else "other"
 
     def texts(self, name: str, class_names: bool = True) -> list[str]:
-        """Return a column as strings that `clean_text` has normalized.
+        """Return the text of each row of a column; see `encode`."""
+        return self.encode(name, class_names).tolist()
+
+    def sample(self, name: str) -> list[str]:
+        """Return the texts of a column's first cells that are not empty."""
+        column = self.data[name]
+        first = column[:_SAMPLE]
+        if first.null_count > _SAMPLE // 2:
+            first = column.drop_null()[:_SAMPLE]
+        return [*filter(None, self._encode(name, first).tolist())]
+
+    def encode(self, name: str, class_names: bool = True) -> Texts:
+        """Return a column as texts that `clean_text` has normalized.
 
         A missing value becomes an empty string, and a list of words is joined into one string.
 
@@ -127,18 +140,17 @@ class Table(NamedTuple):
                 f"{self.path}: column {name!r} holds {self.data.field(name).type}, not single numbers or texts; use "
                 f"--ignore_columns={name}"
             )
-        column = self.data[name]
-        small = is_string(column.type) and column.nbytes < 2**30  # many small files make many small chunks
-        try:
-            texts = [
-                text for chunk in ([column.combine_chunks()] if small else column.chunks) for text in _to_texts(chunk)
-            ]
-        except (ValueError, NotImplementedError) as error:
-            raise InputError(f"{self.path}: column {name!r} cannot be read as text: {error}") from None
+        texts = self._encode(name, self.data[name])
         if class_names and name in self.classes:
             names = {str(label): text for label, text in enumerate(self.classes[name])}
-            return [names.get(label, "") for label in texts]  # −1 is no label
+            return texts.merge([names.get(label, "") for label in texts.distinct])  # −1 is no label
         return texts
+
+    def _encode(self, name: str, column: "pa.ChunkedArray") -> Texts:
+        try:
+            return encode_texts(column)
+        except (ValueError, NotImplementedError) as error:
+            raise InputError(f"{self.path}: column {name!r} cannot be read as text: {error}") from None
 
     def without_empty_rows(self) -> "Table":
         """Drop the entirely empty rows, which spreadsheets often write; report their number to the user in `notes`."""
@@ -295,8 +307,7 @@ def unite_columns(path: str, name: str, parts: Sequence[Any]) -> "pa.ChunkedArra
             f"{path}: column {name!r} has several types, {join_names([*map(str, types)], 2)}; give it one type, or "
             f"use --ignore_columns={name}"
         )
-    chunks = (chunk for part in parts for chunk in getattr(part, "chunks", [part]))
-    return pa.chunked_array([[text or None for text in _to_texts(chunk)] for chunk in chunks], pa.large_string())
+    return pa.chunked_array([to_strings(encode_texts(pa.chunked_array(part))) for part in parts])
 
 
 def parse_column_names(names: str, columns: Collection[str]) -> list[str]:
@@ -383,28 +394,34 @@ def _is_text(column: "pa.ChunkedArray") -> bool:
         return False
 
 
-def _to_texts(chunk: "pa.Array") -> list[str]:
-    """Convert an Arrow array to strings that `clean_text` has normalized; each distinct value is converted once."""
+def to_strings(texts: Texts) -> "pa.Array":
+    """Return an Arrow array with the text of each row; an empty text becomes null."""
     import pyarrow as pa
 
-    chunk = getattr(chunk, "storage", chunk)
-    if pa.types.is_null(chunk.type):
-        return [""] * len(chunk)
-    if innermost_type(chunk.type)[1]:
-        return [clean_text(" ".join(word or "" for word in words or ())) for words in chunk.to_pylist()]
-    if not pa.types.is_dictionary(chunk.type):
-        chunk = chunk.dictionary_encode()
-    values, stored = chunk.dictionary, chunk.type.value_type
-    if pa.types.is_duration(stored) or pa.types.is_boolean(stored):
+    return pa.array([text or None for text in texts.distinct], pa.large_string()).take(texts.codes)
+
+
+def encode_texts(column: "pa.ChunkedArray") -> Texts:
+    """Convert an Arrow column to texts that `clean_text` has normalized; each distinct value is converted once."""
+    import pyarrow as pa
+
+    column = column.cast(storage_type(column.type))
+    if column.null_count == len(column):
+        return Texts([""], np.zeros(len(column), np.int32))
+    if innermost_type(column.type)[1]:
+        column = pa.chunked_array([[" ".join(word or "" for word in words or ()) for words in column.to_pylist()]])
+    if pa.types.is_dictionary(column.type):  # its dictionary may have values that no row has
+        column = column.cast(column.type.value_type)
+    if is_string(column.type) and column.nbytes >= 2**30:
+        column = column.cast(pa.large_string())
+    encoded = column.dictionary_encode(null_encoding="encode").combine_chunks()
+    values = encoded.dictionary
+    if pa.types.is_duration(column.type) or pa.types.is_boolean(column.type):
         written = [None if value is None else str(value) for value in values.to_pylist()]
-    elif stored == pa.binary(16):
+    elif column.type == pa.binary(16):
         written = [value and str(uuid.UUID(bytes=value)) for value in values.to_pylist()]
     else:
-        if pa.types.is_timestamp(stored) and stored.tz:
-            values = values.cast(pa.timestamp(stored.unit))
+        if pa.types.is_timestamp(column.type) and column.type.tz:
+            values = values.cast(pa.timestamp(column.type.unit))
         written = values.cast(pa.large_string()).to_numpy(zero_copy_only=False).tolist()
-    joined = "".join(filter(None, written))
-    if None in written or not joined.isascii() or joined.split(maxsplit=1) != [joined]:  # numbers are tidy already
-        written = [clean_text(text or "") for text in written]
-    texts = np.array([*written, ""], object)
-    return texts[chunk.indices.cast(pa.int64()).fill_null(len(written)).to_numpy()].tolist()
+    return Texts(written, encoded.indices.to_numpy()).merge([clean_text(text or "") for text in written])

@@ -17,6 +17,7 @@ from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import end_handover, hand_over_results, is_sharing
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
+from ddjax.data.owners import place_owners
 from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import (
@@ -637,7 +638,8 @@ def current_input_digest(settings: Settings) -> str:
         mixer = factory.build_mixer(entry.mixes, effective, factory.collect_hyperparameters(resolved))
         topology = factory.build_run_topology(resolved, mixer)
         dataset = inputs.load_device_dataset(settings, resolved)
-        return inputs.digest_inputs(dataset, inputs.load_reference(settings, dataset), topology)
+        reference = inputs.load_reference(settings, dataset)
+        return inputs.digest_inputs(place_owners(dataset, topology.nodes), reference, topology)
 
 
 def load_reference_labels(experiment: Experiment) -> np.ndarray:

@@ -16,6 +16,7 @@ from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.labels import check_task as check_task_name
 from ddjax.data.metadata import describe_inputs, recount_reference
 from ddjax.data.new_examples import read_reference
+from ddjax.data.owners import place_owners
 from ddjax.data.partitioning.holdings import count_new_devices
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
@@ -445,6 +446,7 @@ def prepare_inputs(
     resolved = resolved or resolve_settings(settings)
     dataset = load_device_dataset(settings, resolved)
     reference = load_reference(settings, dataset)
+    dataset = place_owners(dataset, topology.nodes)
     if not (dataset.as_given or dataset.keeps_inputs):
         for name in _model_names(settings):  # Linen has layers only for given inputs
             inspect_model(name, dataset.x_train.shape[1:], dataset.outputs, dataset.tokens, dataset.next_token)

@@ -169,7 +169,7 @@ def read_profile(path: str, devices: int) -> Profile:
         most = _UPPER_LIMITS.get(name)
         values[name] = numbers.values
         for row, (text, value) in enumerate(zip(table.texts(column), numbers.values, strict=True)):
-            if row in numbers.strange or not _NUMBER.fullmatch(text) or (most and not 0 < value <= most):
+            if numbers.strange[row] or not _NUMBER.fullmatch(text) or (most and not 0 < value <= most):
                 accepted = f"above 0 and up to {most:,.0f}" if most else "of at least 0"
                 raise InputError(
                     f"{path}: {table.at(row)} has {text!r} in {name!r}, but a plain number {accepted} is needed there"

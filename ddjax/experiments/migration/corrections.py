@@ -11,17 +11,21 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
+
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.consensus.dry_runs import list_sent_arrays
 from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.data import DATASETS, PARTITIONS
+from ddjax.data.copies import find_copies
 from ddjax.data.dataset import INPUT_FIELDS
+from ddjax.data.preprocessing.scaling import by_column
 from ddjax.data.readers.folder_levels import are_owner_names
 from ddjax.experiments.construction.inputs import weight_files
 from ddjax.experiments.construction.weights import read_schema
 from ddjax.experiments.migration.defaults import list_choco_steps
-from ddjax.experiments.migration.inputs import identify_sources, is_misread
+from ddjax.experiments.migration.inputs import examine_dataset, identify_sources, is_misread
 from ddjax.experiments.migration.origins import Origin, read_origin
 from ddjax.experiments.migration.runs import OLD_INPUTS, OLD_MODELS
 from ddjax.experiments.options.resolution import learns_from_reference
@@ -279,6 +283,25 @@ def _may_factor_attention(run: _Run) -> bool:
 
 def _get_scaling(run: _Run, part: Literal["inputs", "targets"]) -> str:
     return run.data.get("standardized", {}).get(part, {}).get("how", "none")
+
+
+def _has_note(run: _Run, pattern: str) -> bool:
+    return bool(re.search(pattern, "\n".join(run.data.get("notes", ())), re.MULTILINE))
+
+
+def _hides_typical_values(run: _Run) -> bool:
+    """Return whether a run has scaled a column by its range that now gets a logarithm."""
+    scaling = run.data.get("standardized", {}).get("inputs", {})
+    pairs = zip(scaling["kinds"], scaling["scale"], strict=True) if "kinds" in scaling else ()
+    if not any(kind == "range" and scale != 1 for kind, scale in pairs):
+        return False
+    return examine_dataset(run.config, lambda dataset: "logarithm" in by_column(np.asarray(dataset.x_train)).kinds)
+
+
+def _holds_out_copies(run: _Run) -> bool:
+    if not (run.data.get("duplicates") and (run["validation_examples"] or run["private_test"])):
+        return False
+    return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
 
 
 def _reveals_private_examples(run: _Run) -> bool:
@@ -712,4 +735,15 @@ _CORRECTIONS = (
         "if one class is rare, class_shares left too many devices without it",
         lambda run: run["partition"] == "class_shares" and len(run.data.get("classes") or ()) == 2,
     ),
+    Correction(13, "an input column gave the target away", lambda run: _has_note(run, "^column .* determines '")),
+    Correction(
+        13, "the folder of the test set was trained on", lambda run: _has_note(run, "the folders .* are pooled")
+    ),
+    Correction(
+        13,
+        "the reference set contained test or validation inputs",
+        lambda run: _has_note(run, "the reference set contains the inputs of .* (test|validation) examples"),
+    ),
+    Correction(13, "if its examples have copies, some were both held out and trained on", _holds_out_copies),
+    Correction(13, "if a column is mostly constant, a few extremes hid its typical values", _hides_typical_values),
 )

@@ -3,23 +3,26 @@
 import dataclasses
 import json
 import os
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from ddjax.data.dataset import Dataset
 from ddjax.data.digests import digest_files, digest_path, is_hidden, list_hashed_files
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.data.readers.tfds.locations import locate_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import build_experiment, current_input_digest
-from ddjax.experiments.construction.inputs import file_digests
+from ddjax.experiments.construction.inputs import file_digests, load_device_dataset
 from ddjax.experiments.migration.origins import ORIGIN, read_origin
 from ddjax.experiments.options.fields import Deferred, Role, builtin_fields
 from ddjax.experiments.options.settings import Settings
 from ddjax.simulation import Checkpoints
 
 _SOURCES = "dataset", "target_column", "partition", "reference_dataset", "topology"
+_DEFECTS = re.compile("number the rows|unique identifiers|only in capitalization|far from all other numbers")
 
 
 def list_file_digests(config: Mapping[str, Any]) -> dict[str, str]:
@@ -78,16 +81,34 @@ def is_misread(config: Mapping[str, Any]) -> bool:
 
 
 def _may_be_misread(config: Mapping[str, Any]) -> bool:
-    """Return whether a run of 0.8 or earlier has more than a plain table and a built-in graph, all on this disk."""
+    """Return whether a run's sources are on this disk, and had a defect or were more than a plain table until 0.8."""
     flags = config["flags"]
     data = config["data"]
     files = [Path(path).expanduser() for path in data.get("files", ())]
     is_remote = any("://" in text for text in (flags["data_dir"], *data.get("files", ())))
-    if read_origin(config, flags).defaults > 8 or is_remote:
+    if is_remote or not (_has_noted_defects(config) or read_origin(config, flags).defaults <= 8):
         return False
+    if _has_noted_defects(config):
+        return bool(files)
     has_texts = any(column["kind"] != "number" for column in data.get("columns", ()))
     is_plain_table = len(files) == 1 and files[0].suffix == ".csv" and data.get("columns") and not has_texts
     return flags["dataset"].startswith("tfds:") or "owners" in data or bool(files and not is_plain_table)
+
+
+def _has_noted_defects(config: Mapping[str, Any]) -> bool:
+    """Return whether a run of 0.12 or earlier has noted copies, identifiers, spellings or sentinels in its data."""
+    data = config["data"]
+    return config["revision"] <= 12 and bool(data.get("duplicates") or _DEFECTS.search(" ".join(data.get("notes", ()))))
+
+
+def examine_dataset(config: Mapping[str, Any], has_defect: Callable[[Dataset], bool]) -> bool:
+    """Apply a test to the dataset of a stored run; the result is true if that dataset cannot be read again."""
+    if not config["data"].get("files") or any("://" in path for path in config["data"]["files"]):
+        return config["flags"]["dataset"] != "digits"
+    try:
+        return has_defect(load_device_dataset(_restore_settings(config)))
+    except (InputError, OSError):
+        return True
 
 
 def _restore_settings(config: Mapping[str, Any]) -> Settings:

@@ -26,7 +26,7 @@ _OF_REVISION_2 = "l1_penalty"  # since this setting exists, runs list the same s
 # Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
 # FedMD and its like have gained the compressor in 0.12.
 _GAINED = {"compressor", "sample_rate", "target_column", "ignore_columns", "input_key", "encoding", "comment", "task"}
-_GAINED.add("data_dir")
+_GAINED |= {"data_dir", "keep_columns", "example_unit"}
 _FIRST_RATE = 0.05  # the default learning rate of the first format, which its runs recorded as if it were given
 
 

@@ -161,6 +161,19 @@ class Settings:
     ignore_columns: str = _data(
         "", "Columns of a table that are not inputs, joined by +, as in id+name.", separator="+"
     )
+    keep_columns: str = _data(
+        "",
+        "Columns of a table that are taken as they are written, joined by +. They stay inputs even if they look like "
+        "identifiers or determine the target, numbers such as -999 are not missing, and Yes differs from yes.",
+        separator="+",
+        kw_only=True,
+    )
+    example_unit: str = _data(
+        "",
+        "What one example is in the files of numbers that a pattern matches: a row, or a file, which is then a signal. "
+        "By default, ddjax decides from the files, or refuses them if both readings are likely.",
+        kw_only=True,
+    )
     input_key: str = _data(
         "",
         "In a table, the one column to use as the input, such as a text column, or several columns joined by +. "

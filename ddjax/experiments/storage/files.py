@@ -5,11 +5,10 @@ import csv
 import io
 import os
 import re
-import socket
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, BinaryIO
+from typing import Any, BinaryIO
 
 import filelock
 
@@ -49,6 +48,11 @@ def escape_formula(value: Any) -> Any:
     return value
 
 
+def unescape_formula(text: str) -> str:
+    """Undo `escape_formula`."""
+    return text[1:-1] if len(text) > 2 and escape_formula(text[1:-1]) == text else text
+
+
 def is_vacant(path: Path) -> bool:
     """Return whether a folder is missing or empty, ignoring hidden files, which a killed process may leave behind."""
     return not path.exists() or (path.is_dir() and all(file.name.startswith(".") for file in path.iterdir()))
@@ -86,7 +90,7 @@ class FolderLock:
                 raise InputError(f"{name} is a link to {os.readlink(self.path)!r}, which does not exist")
             if self.path.exists() and not self.path.is_dir():
                 raise InputError(f"{name} is a file; name a folder")
-            self._lock(name)
+            self._lock = _acquire_lock(self.path / _LOCK, name)
             if not resume and not is_vacant(self.path):
                 self.release()
                 raise InputError(f"{name} is not empty; name a new one{hint}")
@@ -96,55 +100,30 @@ class FolderLock:
             reason = getattr(error, "strerror", None) or error
             raise InputError(f"output_dir {output_dir or default!r}: {reason}") from None
 
-    def _lock(self, name: str) -> None:
-        path = self.path / _LOCK
-        for _ in range(_TRIES):
-            try:
-                self.path.mkdir(parents=True, exist_ok=True)
-                file, fresh = _open_lock_file(path)
-            except FileNotFoundError:  # another run found the folder empty and removed it
-                continue
-            try:
-                is_locked = filelock.lock_descriptor(file.fileno(), blocking=False)
-            except OSError:
-                if fresh:
-                    break
-                file.close()
-                raise InputError(f"{name} may be in use by another run; if it is not, remove {str(path)!r}") from None
-            if not is_locked:
-                holder = ""
-                with file, contextlib.suppress(OSError):  # Windows lets nobody else read a locked file
-                    holder = file.read().strip()
-                raise InputError(f"{name} is in use by {holder or 'another process'}; name another folder")
-            if path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                break
-            file.close()  # meanwhile another run released and removed the lock file
-        else:
-            raise InputError(f"{name} cannot be made: the folder is missing after {_TRIES} attempts")
-        file.truncate()
-        file.write(f"process {os.getpid()} on {socket.gethostname()}\n")
-        file.flush()
-        self._file = file
-
     def release(self) -> None:
         """Release the lock, and remove the folders that this object created if they are still empty."""
         with contextlib.suppress(OSError):
             try:
                 (self.path / _LOCK).unlink()
             except PermissionError:  # Windows removes a file only if no process has it open
-                self._file.close()
-                (self.path / _LOCK).unlink()
+                self._lock.release()
+                (self.path / _LOCK).unlink(missing_ok=True)
             for folder in self._made:
                 folder.rmdir()  # fails if the folder is not empty
-        self._file.close()
+        self._lock.release()
 
 
-def _open_lock_file(lock: Path) -> tuple[IO[str], bool]:
-    """Open the lock file of a folder; return the file and whether it is new."""
-    try:
-        return lock.open("x+", encoding="utf-8"), True
-    except FileExistsError:
-        return lock.open("r+", encoding="utf-8"), False
+def _acquire_lock(file: Path, name: str) -> filelock.BaseFileLock:
+    """Lock a file, and make its folder if that is missing; `name` describes the folder in errors."""
+    for _ in range(_TRIES):
+        lock = filelock.FileLock(file, timeout=0.1, thread_local=False)
+        try:
+            with contextlib.suppress(FileNotFoundError):  # another run found the folder empty and removed it
+                lock.acquire()
+                return lock
+        except filelock.Timeout:
+            raise InputError(f"{name} is in use by another process; name another folder") from None
+    raise InputError(f"{name} cannot be made: the folder is missing after {_TRIES} attempts")
 
 
 def _new_folder(path: Path) -> Path:

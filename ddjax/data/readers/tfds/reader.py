@@ -237,7 +237,7 @@ def _as_spec(path: str) -> str:
     return os.path.join(".", os.path.expanduser(path))
 
 
-_USES = "input_key", "target_key", "target_column", "ignore_columns", "sample_rate", "task"
+_USES = "input_key", "target_key", "target_column", "ignore_columns", "keep_columns", "sample_rate", "task"
 DATASETS.add(
     DatasetEntry(
         "tfds", read_tfds, (Argument("NAME[/CONFIG][:VERSION][:SPLIT]"),), uses=(*_USES, "data_dir"), read=_open_tfds

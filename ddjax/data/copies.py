@@ -1,0 +1,95 @@
+"""Copies of an example, which must stay on one side of each split that ddjax draws."""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from ddjax.data.rows import iterate_blocks
+
+# Equal inputs are natural, and no copies, if one of these limits is passed.
+_FEWEST_POSSIBLE = 10  # combinations of the columns' values per example
+_MOST_CONFLICTS = 0.05  # share of the repeated inputs that have another target
+_LARGEST_GROUP = 0.05  # share of the examples that have one input; this concerns only that input
+_MIX = np.uint64(0x9E3779B97F4A7C15)
+
+
+def hash_rows(*arrays: Any) -> np.ndarray:
+    """Return a 64-bit hash `[M]` of each row of some arrays `[M, …]`, which may be streamed."""
+    hashes = np.zeros(len(arrays[0]), np.uint64)
+    for array in arrays:
+        hashes ^= np.concatenate([hashes[:0], *map(_hash_block, iterate_blocks(array))])
+        hashes *= _MIX
+        hashes ^= hashes >> np.uint64(32)
+    return hashes
+
+
+def _hash_block(block: np.ndarray) -> np.ndarray:
+    if block.dtype.kind in "OT":  # the bytes of such an array are pointers
+        return np.array([hash(str(value)) for value in block.tolist()]).view(np.uint64)
+    if block.ndim == 1 and block.itemsize == 8:
+        return np.ascontiguousarray(block).view(np.uint64)
+    content = np.ascontiguousarray(block).reshape(len(block), -1).view(np.uint8)
+    words = content.view(f"u{math.gcd(content.shape[1], 4)}")
+    factors = np.random.default_rng(0).integers(2**64, size=words.shape[1], dtype=np.uint64)
+    return np.einsum("ij,j->i", words, factors)
+
+
+def find_copies(inputs: Sequence[Any], targets: np.ndarray | None = None) -> np.ndarray | None:
+    """Return the first row `[M]` that has the same inputs as each row.
+
+    The result is `None` if no example is repeated, or if equal inputs are natural, as in a survey with few answers.
+
+    Args:
+      inputs: an array `[M, …]`, or the columns `[M]` of a table.
+      targets: the targets `[M, …]`, if they are known.
+    """
+    hashes = hash_rows(*inputs)
+    if np.diff(np.sort(hashes)).all():
+        return None
+    _, firsts, groups, sizes = np.unique(hashes, return_index=True, return_inverse=True, return_counts=True)
+    rows = np.arange(len(hashes))
+    originals = np.where(sizes[groups] > max(10, _LARGEST_GROUP * len(rows)), rows, firsts[groups])
+    repeats = np.flatnonzero(originals != rows)
+    if not len(repeats) or has_few_possible_inputs(inputs):
+        return None
+    if targets is not None:
+        conflicts = hash_rows(targets[repeats]) != hash_rows(targets[originals[repeats]])
+        if conflicts.mean() > _MOST_CONFLICTS:
+            return None
+    return originals
+
+
+def has_few_possible_inputs(inputs: Sequence[Any]) -> bool:
+    """Return whether the values of the columns have so few combinations that examples must coincide."""
+    combinations = 1
+    for array in inputs:
+        sample = np.asarray(array[:100_000])
+        if sample.dtype.kind not in "biuf":
+            return False
+        for column in sample.reshape(len(sample), -1).T:
+            combinations *= len(np.unique(column))
+            if combinations > _FEWEST_POSSIBLE * len(array):
+                return False
+    return True
+
+
+def gather_copies(order: np.ndarray, originals: np.ndarray | None, size: int) -> tuple[np.ndarray, int]:
+    """Begin a random `order` of all rows with at most `size` rows that have no copy among the others.
+
+    Returns:
+      The new order, which is `order` itself if there are no copies, and the number of those rows.
+    """
+    if originals is None:
+        return order, size
+    sizes = np.bincount(originals, minlength=len(order))
+    is_chosen = np.zeros(len(order), bool)
+    free = size
+    while len(fitting := order[(sizes[order] > 0) & (sizes[order] <= free) & ~is_chosen[order]]):
+        batch = fitting[np.cumsum(sizes[fitting]) <= free]
+        is_chosen[batch] = True
+        free -= int(sizes[batch].sum())
+    if free == size:
+        return order, size
+    return order[np.argsort(~is_chosen[originals[order]], kind="stable")], size - free

@@ -1,0 +1,67 @@
+"""Defects of a table's columns that have one meaning: several spellings of a value, and numbers for missing values."""
+
+from collections.abc import Collection, Mapping, Sequence
+
+import numpy as np
+
+from ddjax.commands import quote
+from ddjax.data.dataset import Column
+from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.preprocessing.sentinels import Sentinel, describe_sentinels, find_sentinels
+from ddjax.data.tabular.columns import ParsedColumn
+from ddjax.data.texts import Numbers, unify_spellings
+from ddjax.phrases import format_count
+
+
+def clean_columns(
+    parsed: Mapping[str, ParsedColumn], verbatim: Collection[str], trained: Sequence[Column] = ()
+) -> tuple[dict[str, ParsedColumn], list[str]]:
+    """Unify spellings, and make infinities and numbers such as −999 missing; also return notes for the user.
+
+    Args:
+      parsed: the columns.
+      verbatim: names of the columns whose texts and finite numbers stay as they are.
+      trained: for new rows, the columns of the training table, whose sentinels hold too.
+    """
+    names = [name for name, column in parsed.items() if column.kind == "numbers" and name not in verbatim]
+    numbers = [parsed[name].numbers for name in names]
+    sentinels = dict(
+        zip(names, map_columns(_find_sentinels, numbers, len(numbers[0].values) if names else 0), strict=True)
+    )
+    codes = {item.value for items in sentinels.values() for item in items if item.is_certain and item.value < 0}
+    recorded = {column.name: column.sentinels for column in trained}
+    cleaned = {}
+    notes = []
+    for name, column in parsed.items():
+        remedy = f"--keep_columns={quote(name)} prevents this"
+        if column.kind == "texts" and not (trained or name in verbatim):
+            texts, changes = unify_spellings(column.texts)
+            column = column._replace(texts=texts)
+            notes += [f"column {name!r} is read with {changes}; {remedy}"] if changes else []
+        elif column.kind == "numbers":
+            marks = {item.value for item in sentinels.get(name, ()) if item.is_certain or item.value in codes}
+            marks |= {*recorded.get(name, ())}
+            doubtful = [item for item in sentinels.get(name, ()) if item.value not in marks]
+            notes += describe_sentinels(f"column {name!r}", doubtful, (), "leave it empty")
+            values = column.numbers.values
+            for mark in (*sorted(marks), np.inf):
+                if (is_marked := np.isinf(values) if mark == np.inf else values == mark).any():
+                    values = np.where(is_marked, np.nan, values)
+                    note = f"column {name!r}: {mark:g} counts as missing in {format_count(int(is_marked.sum()), 'row')}"
+                    notes.append(note if mark == np.inf or trained else f"{note}; {remedy}")
+                    column = column._replace(
+                        numbers=column.numbers._replace(values=values, missing=column.missing | is_marked)
+                    )
+            column = column._replace(sentinels=tuple(sorted(marks)))
+        cleaned[name] = column
+    return cleaned, notes
+
+
+def _find_sentinels(numbers: Numbers) -> list[Sentinel]:
+    values = numbers.values
+    is_finite = np.isfinite(values)
+    values = values if is_finite.all() else values[is_finite]
+    low = values.min(initial=np.inf)
+    high = values.max(initial=-np.inf)
+    may_have_some = low <= -99 or np.count_nonzero((values == low) | (values == high)) > 2  # much quicker to see
+    return find_sentinels(values) if may_have_some else []
