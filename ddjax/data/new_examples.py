@@ -97,7 +97,7 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
     names = next(iter(examples.file_names.values()), ()) if isinstance(examples, Table) else ()
     identifiers = {"file": files} if len({*files}) > 1 and files != names else {}
     if isinstance(examples, Table) and examples.names != name_by_position(len(examples.names)):
-        used = (*encoded.used, *examples.classes, match_ignoring_case(options.target_column, examples.names))
+        used = {*encoded.used, *examples.classes, match_ignoring_case(options.target_column, examples.names)}
         unused = [name for name in examples.names if name not in used and examples.kind(name) == "values"]
         identifiers |= {name: examples.texts(name) for name in unused}
     return NewExamples(x, names, notes + input_notes, identifiers)

@@ -71,7 +71,7 @@ def draw_test_rows(
         if not has_copy.all():
             order[:size] = order[:size][np.argsort(has_copy, kind="stable")]
             size -= int(has_copy.sum())
-        note = f"; {np.sum(originals != np.arange(count)):,} examples are copies, and stay with their originals"
+        note = f"; copies of an example stay with it ({np.sum(originals != np.arange(count)):,} in all)"
     notes = (notes[0].replace(f"so {len(test)} of", f"so {size} of") + note,)
     return Draw(order[size:], order[:size], notes, np.roll(order, -size) if path else None)
 

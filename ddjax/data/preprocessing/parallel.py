@@ -10,13 +10,15 @@ from ddjax.backend.thread_pools import ReusedPool
 
 T = TypeVar("T")
 _CHUNK = 16  # files per task
-_LONG = 20_000  # rows; with fewer, threads mostly wait for Python
+_LONG = 8000  # rows; with fewer, threads mostly wait for Python
 
 
-def map_columns(function: Callable[[Any], T], columns: Sequence[Any], rows: int) -> list[T]:
-    """Apply a function to each column of a table with this number of rows."""
-    with ReusedPool(host.available_cores() if rows > _LONG else 1, "columns") as pool:
-        return [*pool.map(function, columns)]
+def map_in_parallel(function: Callable[[Any], T], parts: Sequence[Any], rows: int) -> list[T]:
+    """Apply a function to each column or block of a table with this number of rows."""
+    if rows < _LONG:
+        return [*map(function, parts)]
+    with ReusedPool(host.available_cores(), "tables") as pool:
+        return [*pool.map(function, parts)]
 
 
 def map_files(decode: Callable[[Any], T], files: Any, activity: str, threads: int = 0) -> Generator[T, None, None]:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.data.dataset import Dataset
-from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.rows import iterate_blocks
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.types import working_dtype
@@ -23,7 +23,8 @@ _LARGE, _SMALL = 3.0, 0.01
 _RARE = 0.9
 _HEAVY_TAIL = 20  # if its range is this many times its typical other value, it is compressed by a logarithm instead
 _COLUMNS = 8  # columns per step, which fill a line of the cache
-_ROWS = 4096  # rows per step, to save memory
+_ROWS = 4096  # of these columns, which are transposed at a time
+_BLOCK_NUMBERS = 2**18  # that are scaled at a time, within the cache
 # With fewer reference examples, the mean of Fashion-MNIST's pixels is often wrong by a fifth of their deviation.
 _ENOUGH = 10
 _OTHER_UNITS = 8  # a ratio of scales; pixels up to 1, to 16 and to 255 differ by more
@@ -63,22 +64,24 @@ class Scaling(NamedTuple):
         rows = np.arange(len(x)) if rows is None else rows
         scaled = np.empty((len(rows), *x.shape[1:]), dtype)
         tailed = [place for place, kind in enumerate(self.kinds) if kind == "logarithm"]
-        with np.errstate(over="ignore", invalid="ignore"):
-            for start in range(0, len(rows), _ROWS):
-                part = slice(start, start + _ROWS)
-                block = x[rows[start : start + _ROWS]]
-                if self.how == "none":
-                    scaled[part] = block
-                elif self.how not in ("columns", "channels"):
-                    scaled[part] = block
-                    scaled[part] -= self.offset.astype(dtype)
-                    scaled[part] /= self.scale.astype(dtype)
-                else:  # in float64, because a column may be far from 0
-                    block = (block - self.offset) / self.scale
-                    if tailed:
-                        block[:, tailed] = np.sign(block[:, tailed]) * np.log1p(np.abs(block[:, tailed]))
-                    scaled[part] = block
-        if not np.isfinite(scaled).all():
+        step = _BLOCK_NUMBERS // max(1, math.prod(x.shape[1:])) + 1
+
+        @np.errstate(over="ignore", invalid="ignore")
+        def scale_block(start: int) -> bool:
+            block = x[rows[start : start + step]]
+            result = scaled[start : start + step]
+            if self.how in ("columns", "channels"):  # in float64, because a column may be far from 0
+                block = np.subtract(block, self.offset, dtype=float)
+                block /= self.scale
+            if tailed:
+                block[:, tailed] = np.sign(block[:, tailed]) * np.log1p(np.abs(block[:, tailed]))
+            result[...] = block
+            if self.how in ("whole", "pixels"):
+                result -= self.offset.astype(dtype)
+                result /= self.scale.astype(dtype)
+            return bool(np.isfinite(result).all())
+
+        if not all(map_in_parallel(scale_block, range(0, len(rows), step), len(rows))):
             raise InputError(
                 f"the data hold numbers up to {np.abs(x).max():.3g}, which {dtype} cannot hold after scaling "
                 f"({self.how}); correct the data, or use another --standardize or --precision=float64"
@@ -264,7 +267,7 @@ def by_column(x: np.ndarray) -> Scaling:
     same value, that value becomes 0 and the other values are scaled into [−1, 1], because division by the standard
     deviation would make rare values enormous. If that would make the typical ones vanish, they get a logarithm.
     """
-    groups = map_columns(partial(_scale_columns, x), range(0, x.shape[1], _COLUMNS), len(x))
+    groups = map_in_parallel(partial(_scale_columns, x), range(0, x.shape[1], _COLUMNS), len(x))
     offset, scale, kinds = zip(*itertools.chain(*groups), strict=True)
     return Scaling("columns", np.array(offset, float), np.array(scale, float), kinds)
 

@@ -237,8 +237,9 @@ class Preprocessing(NamedTuple):
 
     def _find_columns(self, table: Table, names: Sequence[str]) -> tuple[str, ...]:
         """Return the name that each of the training columns `names` has in `table`, where letter case may differ."""
-        spelled = {name: match_ignoring_case(name, table.names) for name in names}
-        if missing := [name for name in names if spelled[name] not in table.names]:
+        present = {*table.names}
+        spelled = {name: match_ignoring_case(name, present) for name in names}
+        if missing := [name for name in names if spelled[name] not in present]:
             raise InputError(
                 f"{table.path} lacks {format_columns(missing)}, from which the models learned; add an empty column if "
                 "its values are missing"
@@ -272,7 +273,6 @@ class Preprocessing(NamedTuple):
             notes.insert(
                 0, f"{format_columns(new)} did not occur in training, and {'are' if new[1:] else 'is'} not used"
             )
-        check_finite(table.path, "x", x)
         return Encoded(x, tuple(notes), used, missing)
 
     def _select_arrays(self, examples: Examples | Table, options: ReadOptions) -> tuple[Examples, tuple[str, ...]]:

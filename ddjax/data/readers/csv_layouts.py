@@ -91,6 +91,6 @@ def _detect_header(text: str, separator: str) -> _Layout:
     named = not start or not any(_NUMBER.fullmatch(field) and not _YEAR.fullmatch(field) for field in rows[start])
     lengths = [len(row) for row in rows[start + 1 :]]
     steady = not lengths or 5 * max(map(lengths.count, set(lengths))) >= 4 * len(lengths)
-    numbers = sum(bool(_NUMBER.fullmatch(field)) for row in rows for field in row)
+    numbers = sum(bool(_NUMBER.fullmatch(field)) for row in rows for field in row[:_SAMPLE])
     clear = usual > 1 and titled and named and steady
     return _Layout(clear, usual > 1, numbers, -start if clear else 0)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.readers.csv_layouts import SEPARATORS, read_rows
 from ddjax.data.tabular.string_columns import may_contain
 from ddjax.data.tabular.table import name_by_position
@@ -57,7 +57,7 @@ def parse_rows(path: str, content: bytes, body: Body) -> tuple["pa.Table", np.nd
     if b'"' in content and (breaks := _count_line_breaks(data)).any():
         check_quotes(path, content, body.separator)
         lines += np.cumsum(breaks) - breaks
-    return pa.table(map_columns(_trim, data.columns, len(data)), data.column_names), lines
+    return pa.table(map_in_parallel(_trim, data.columns, len(data)), data.column_names), lines
 
 
 def _parse(path: str, content: bytes, body: Body) -> tuple["pa.Table", dict[bytes, None]]:

@@ -47,7 +47,7 @@ def read_csv(
     of texts is one-hot encoded, with one input for each distinct text in the training rows; a missing text is encoded
     as all zeros. Texts that differ only in leading, trailing or doubled spaces count as the same text.
 
-    A column without a name, such as the index column that pandas writes, is ignored.
+    Identifiers and columns without a name, such as the index that pandas writes, are ignored.
 
     Args:
       path: path of the file, or of a folder with one table for training and one for testing, such as `train.csv` and

@@ -6,7 +6,7 @@ import numpy as np
 
 from ddjax.commands import quote
 from ddjax.data.dataset import Column
-from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.preprocessing.sentinels import Sentinel, describe_sentinels, find_sentinels
 from ddjax.data.tabular.columns import ParsedColumn
 from ddjax.data.texts import Numbers, unify_spellings
@@ -26,7 +26,7 @@ def clean_columns(
     names = [name for name, column in parsed.items() if column.kind == "numbers" and name not in verbatim]
     numbers = [parsed[name].numbers for name in names]
     sentinels = dict(
-        zip(names, map_columns(_find_sentinels, numbers, len(numbers[0].values) if names else 0), strict=True)
+        zip(names, map_in_parallel(_find_sentinels, numbers, len(numbers[0].values) if names else 0), strict=True)
     )
     codes = {item.value for items in sentinels.values() for item in items if item.is_certain and item.value < 0}
     recorded = {column.name: column.sentinels for column in trained}

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.data.dataset import Column
-from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.tabular.string_columns import iterate_marked, read_number_column
 from ddjax.data.tabular.table import Table, is_number, to_strings
 from ddjax.data.texts import Numbers, Texts, is_switch, no_text, quote_text, read_numbers
@@ -100,7 +100,7 @@ def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[
             return ParsedColumn.from_texts(texts)
         return _read_written(table, name)
 
-    parsed = dict(zip(names, map_columns(parse, names, table.rows), strict=True))
+    parsed = dict(zip(names, map_in_parallel(parse, names, table.rows), strict=True))
     plain = [column.numbers for column in parsed.values() if column.kind == "numbers"]
     signs = {numbers.decimal for numbers in plain if not numbers.strange.any()} - {""}
     return {name: _complete(table, name, column, signs) for name, column in parsed.items()}
@@ -122,7 +122,7 @@ def parse_as_trained(table: Table, columns: Sequence[Column]) -> dict[str, Parse
         return ParsedColumn("numbers", numbers.take(texts.codes), form=column.form)
 
     usual = next((column.decimal for column in columns if column.decimal and not column.form), "")
-    parsed = dict(zip(columns, map_columns(parse, columns, table.rows), strict=True))
+    parsed = dict(zip(columns, map_in_parallel(parse, columns, table.rows), strict=True))
     written = {column: result.numbers for column, result in parsed.items() if result.is_written}
     signs = {numbers.decimal for numbers in written.values() if not numbers.strange.any()} - {""}
     shown = signs.pop() if len(signs) == 1 else ""

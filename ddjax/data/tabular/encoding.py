@@ -9,7 +9,7 @@ import numpy as np
 
 from ddjax.commands import quote
 from ddjax.data.dataset import Column
-from ddjax.data.preprocessing.parallel import map_columns
+from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.readers.formats import find_medium
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
@@ -47,7 +47,7 @@ def fit_columns(
         return _find_fault(table, name, parsed[name]) or _fit_column(name, parsed[name], is_training)
 
     inputs = [name for name in parsed if name != roles.target]
-    fitted = dict(zip(inputs, map_columns(fit, inputs, table.rows), strict=True))
+    fitted = dict(zip(inputs, map_in_parallel(fit, inputs, table.rows), strict=True))
     columns = list[Column]()
     notes = list[str]()
     faults: dict[str, _Fault] = {}
@@ -188,7 +188,7 @@ def encode_columns(
         block = slice(start, start + step)
         x[places[block]] = np.array([feature[block] for feature in features], float).T
 
-    map_columns(fill_block, range(0, table.rows, step), table.rows)
+    map_in_parallel(fill_block, range(0, table.rows, step), table.rows)
     return x, mask if has_gaps else None, notes
 
 

@@ -10,7 +10,7 @@ from ddjax.data.tabular.table import Table
 from ddjax.data.texts import read_numbers
 
 _IDENTIFIER = re.compile(r"(.*[\W_])?(?i:(uu?|gu)?id)|.*[a-z](Id|ID)")  # names such as patient_id and PassengerId
-_LONGEST_SERIES = 200  # consecutive numbers that may be years, unless they begin with 0 or 1
+_LONGEST_SERIES = 100  # consecutive numbers that may be ages or doses, unless they begin with 0 or 1
 _EXCEPTIONS = 0.005  # share of the minority classes' rows that a code may miss, because some labels are wrong
 _MOST_NUMBERED = 32  # kinds that a column may give by their numbers
 _CHANCE = 1e-6  # largest probability with which unrelated codes are said to determine the classes
@@ -27,9 +27,14 @@ def is_named_identifier(table: Table, name: str) -> bool:
 def numbers_the_rows(column: ParsedColumn, rows: int) -> bool:
     """Return whether a column has row numbers or identifiers in its first `rows` rows, which are the training split."""
     values = column.numbers.values[:rows]
-    if column.kind != "numbers" or column.form or (values[:100] % 1).any() or (values % 1).any():
+    if (
+        column.kind != "numbers"
+        or column.form
+        or any((part != np.round(part)).any() for part in (values[:100], values))
+    ):
         return False
-    if len(values) <= _LONGEST_SERIES and values.min() not in (0, 1):
+    are_years = 1500 < values.min() <= values.max() < 2200
+    if are_years or not np.isfinite(values).all() or (len(values) <= _LONGEST_SERIES and values.min() not in (0, 1)):
         return False
     # Fewer than one in a thousand samples of measurements would lack equal values in so small a range.
     is_dense = len(values) ** 2 > 14 * (np.ptp(values) + 1)

@@ -29,9 +29,13 @@ def iterate_marked(column: "pa.ChunkedArray") -> Iterator[str]:
 
 def read_number_column(column: "pa.ChunkedArray", sample: Numbers, decimal: str = "") -> Numbers:
     """Do what `read_numbers` does, for a column whose first cells have given the `sample`."""
-    if not sample.strange.any() and (values := _cast(column, decimal or sample.decimal)) is not None:
-        decimal = decimal or sample.decimal or ("" if may_group_thousands(iterate_marked(column)) else ".")
-        return values._replace(decimal=decimal)
+    decided = decimal or sample.decimal
+    sign = decided or ("," if sample.like.any() else ".")
+    if (sample.strange == sample.like).all() and (numbers := _cast(column, sign)) is not None:
+        if decided or not may_group_thousands(iterate_marked(column)):
+            return numbers._replace(decimal=sign)
+        if sign == ".":
+            return numbers
     texts = encode_texts(column)
     return read_numbers(texts.distinct, decimal).take(texts.codes)
 

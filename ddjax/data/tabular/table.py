@@ -319,6 +319,8 @@ def parse_column_names(names: str, columns: Collection[str]) -> list[str]:
 
 def match_ignoring_case(name: str, columns: Collection[str]) -> str:
     """Return the column name that matches `name`, ignoring letter case; return `name` if none or several match."""
+    if name in columns:
+        return name
     folded = clean_text(name).casefold()
     names = {column for column in columns if column.casefold() == folded}
     return names.pop() if len(names) == 1 else name
