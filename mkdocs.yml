@@ -43,7 +43,7 @@ plugins:
           options:
             docstring_style: google
             show_root_heading: true
-            show_root_full_path: false
+            show_root_full_path: true
             show_source: false
             show_signature_annotations: true
             separate_signature: true
@@ -109,6 +109,5 @@ nav:
       - Data: reference/data.md
       - Learning: reference/learning.md
       - Simulation: reference/simulation.md
-      - Theory: reference/theory.md
       - Experiments: reference/experiments.md
       - Testing: reference/testing.md

@@ -16,8 +16,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 import ddjax
-from ddjax.experiments.options.titles import algorithm_title
 from ddjax.reports.study import Study
+from ddjax.settings.titles import algorithm_title
 from ddjax.sweeps.statistics import confidence_interval, total_traffic_bytes
 
 DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")

@@ -9,7 +9,7 @@ from common import final_by_seed, format_against, run_once, write_table
 from models import TinyCNN
 
 import ddjax
-from ddjax.experiments.options.titles import algorithm_title
+from ddjax.settings.titles import algorithm_title
 
 AUGMENTED = "augmented_distillation"
 IID, SKEWED = {"partition": "iid"}, {"dirichlet_alpha": 0.1, "logit_adjustment": 1.0}

@@ -20,7 +20,7 @@ from sklearn.datasets import load_svmlight_files
 
 import ddjax
 from ddjax.data import load_dataset
-from ddjax.experiments.options.titles import algorithm_title
+from ddjax.settings.titles import algorithm_title
 
 SEEDS = 3
 FEDAVG = {"algorithm": "fedavg", "devices": 100, "standardize": "pixels", "learning_rate": 0.1}

@@ -29,7 +29,7 @@ from students import (
 from studies import convergence_studies
 from traffic import equal_traffic, proxy_traffic
 
-from ddjax.experiments.options.titles import algorithm_title
+from ddjax.settings.titles import algorithm_title
 
 
 def logits_against_dsgd() -> None:

@@ -2,7 +2,7 @@
 
 from common import format_megabytes, run_study, write_table
 
-from ddjax.experiments.options.titles import algorithm_title
+from ddjax.settings.titles import algorithm_title
 
 
 def convergence_studies() -> None:

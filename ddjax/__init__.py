@@ -90,17 +90,24 @@ if TYPE_CHECKING:
     from ddjax.api.run_function import make_run_function
     from ddjax.api.studies import convergence
     from ddjax.experiments.runner import Callback, RunState
-    from ddjax.experiments.trained.run import load_run
+    from ddjax.reports.collection import Report
+    from ddjax.reports.study import Study
     from ddjax.studies.device_loss import DeviceLoss
+    from ddjax.trained.models import TrainedModels
+    from ddjax.trained.run import TrainedRun, load_run
 else:
     # These names load `ddjax.experiments`, which takes time, so they are imported when they are first used.
     _LAZY = {
         "Callback": "ddjax.experiments.runner",
         "DeviceLoss": "ddjax.studies.device_loss",
+        "Report": "ddjax.reports.collection",
         "RunState": "ddjax.experiments.runner",
+        "Study": "ddjax.reports.study",
+        "TrainedModels": "ddjax.trained.models",
+        "TrainedRun": "ddjax.trained.run",
         "consensus_rule": "ddjax.api.methods",
         "convergence": "ddjax.api.studies",
-        "load_run": "ddjax.experiments.trained.run",
+        "load_run": "ddjax.trained.run",
         "make_run_function": "ddjax.api.run_function",
         "method": "ddjax.api.methods",
         "plot": "ddjax.api.figures",
@@ -135,10 +142,14 @@ __all__ = [
     "MixerState",
     "Population",
     "Problem",
+    "Report",
     "RunState",
     "Simulation",
     "StepInfo",
+    "Study",
     "Traffic",
+    "TrainedModels",
+    "TrainedRun",
     "TrainingInterrupted",
     "ad_psgd",
     "adaptive",

@@ -19,8 +19,8 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 
 import cloudpickle
 
+from ddjax.backend.pickles import load_code
 from ddjax.errors import InputError, check_number, unknown_name_error
-from ddjax.pickles import load_code
 
 Parser = Callable[[str], Any]
 _NO_DEFAULT = inspect.Parameter.empty

@@ -198,6 +198,7 @@ class Learner(NamedTuple):
       step_sizes: `(number of the step) → η`, for Polyak's limit on the distillation weight; `None` for a constant
         weight. `Population.train` passes `η` times the steps of a round to `gradient`, as the keyword `step_size`.
       joint_scores: name and function of the user's loss and metrics that do not treat each example alone.
+      device_objective: the `DeviceObjective` whose method `gradient` is, unless a wrapper has replaced that.
     """
 
     init: Callable[[jax.Array], Device]
@@ -234,6 +235,7 @@ class Learner(NamedTuple):
     shares_pass: bool = False
     step_sizes: Any = None
     joint_scores: tuple[tuple[str, Any], ...] = ()
+    device_objective: Any = None
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.
@@ -316,6 +318,8 @@ class Mixer(NamedTuple):
       rule: the aggregation rule from which `mixing.inboxes.mixer_from_rule` built this mixer; `None` for other mixers.
         A server can also apply this rule.
       fewest: minimum number of values that each device must combine, including its own value.
+      plain_mean: the function `mix`, if that only averages what it receives. It does not describe another `mix`.
+      layer: how this mixer wraps another (see `mixing.layers`); `None` if it does not say so.
     """
 
     init: Callable[[PyTree, int], MixerState]
@@ -328,6 +332,8 @@ class Mixer(NamedTuple):
     among: Callable[[np.ndarray], "Mixer"] | None = None
     rule: Callable[[jax.Array, jax.Array], jax.Array] | None = None
     fewest: int = 1
+    plain_mean: Callable | None = None
+    layer: Any = None
 
 
 # In `Info.distillation_loss`, this value ends a run because its consensus rule has computed NaN. If `Info.loss` has it,
@@ -363,6 +369,20 @@ class DevicesState(NamedTuple):
     devices: tuple[Device, ...]
 
 
+class RuleAnalysis(NamedTuple):
+    """Functions with which warnings and studies examine the consensus rule of an algorithm.
+
+    Attributes:
+      outline: `(problem) →` the messages of the rule, and their order.
+      find_targets: `(state, problem, soft decisions, mix) →` the targets of the next round.
+      describe_invalid_targets: `(problem, rounds) →` why the targets are no probabilities; empty if they are.
+    """
+
+    outline: Callable[[Problem], Any]
+    find_targets: Callable[..., jax.Array]
+    describe_invalid_targets: Callable[[Problem, int], str]
+
+
 class Algorithm(NamedTuple):
     """Complete algorithm, as pure functions of a state that holds all devices, stacked along a leading axis.
 
@@ -391,6 +411,12 @@ class Algorithm(NamedTuple):
         - ddjax itself sets `average` (the averaged model), `population` (the devices' learners), `scored` (a mask of
           the devices to evaluate) and `disagreement_sample` (a number of reference examples), and uses them for
           evaluation (see `simulation.metrics` and `simulation.personal`).
+      mixers: the mixers that a run has given to the algorithm, by what they mix, such as `parameters`.
+      list_messages: `(problem) →` a record of each message, if the algorithm is a rule, a method or a protocol.
+      rule: what the trace of a consensus rule shows; `None` for other algorithms.
+      outline_method: `(problem) →` what the trace of a method shows; `None` for other algorithms.
+      server_model: `(state) →` the parameters of a server's own model, if that makes all predictions.
+      server_options: the function `round` of `build_fedavg`, and the options that it applies.
     """
 
     init: Callable[[jax.Array, Problem], Any]
@@ -399,3 +425,9 @@ class Algorithm(NamedTuple):
     message_bytes: Callable[[Problem], Traffic]
     check: Callable[[Problem], None] = lambda problem: None
     extras: Mapping[str, Any] = {}
+    mixers: Mapping[str, Mixer] = {}
+    list_messages: Callable[[Problem], Any] | None = None
+    rule: RuleAnalysis | None = None
+    outline_method: Callable[[Problem], Any] | None = None
+    server_model: Callable[[Any], PyTree] | None = None
+    server_options: tuple[Callable, Any] | None = None

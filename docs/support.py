@@ -14,9 +14,9 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import Settings
 from ddjax.experiments.construction import factory, inputs
-from ddjax.experiments.options.resolution import check_settings
 from ddjax.learning import calibrate_dp_noise
 from ddjax.networks import Faulty
+from ddjax.settings.resolution import check_settings
 from ddjax.simulation.faults import with_faults
 
 COLUMNS = {

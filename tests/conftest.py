@@ -29,9 +29,9 @@ from testlib.tiers import deselect
 
 from ddjax import Simulation, registry
 from ddjax.backend import host
-from ddjax.experiments import training
 from ddjax.experiments.construction import execution, experiment
-from ddjax.experiments.options import extensions, parameters
+from ddjax.settings import extensions, parameters
+from ddjax.training import single_run as training
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
 host.release_freed_memory = lambda: None  # the next test needs the memory again

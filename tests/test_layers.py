@@ -15,34 +15,27 @@ PACKAGE = Path(ddjax.__file__).parent
 TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing imports
 # Subpackages and top-level modules. Those on one line may import one another.
 LAYERS = (
-    ("types", "errors", "registry", "text_files", "commands", "phrases", "ordering", "pickles", "version", "limits"),
-    ("stacked", "schedules"),
-    ("backend",),
-    ("networks", "mixing", "models"),
+    ("types", "errors", "text", "version"),
+    ("registry", "stacked", "schedules", "backend"),
+    ("networks", "mixing", "models", "hashing"),
     ("learning",),
     ("data",),
     ("theory",),
     ("algorithms",),
     ("simulation",),
-    ("testing", "experiments"),
+    ("settings", "testing"),
+    ("experiments",),
+    ("changes",),
+    ("storage",),
+    ("descriptions", "figures"),
+    ("trained", "training"),
     ("sweeps",),
     ("studies",),
     ("reports", "benchmarks"),
     ("cli",),
     ("__main__", "api"),
 )
-# The same within `ddjax.experiments`.
-EXPERIMENTS = (
-    ("file_names", "formatting", "stopwatch"),
-    ("options",),
-    ("construction",),
-    ("after_training",),
-    ("descriptions", "sweep_runs"),
-    ("migration",),
-    ("storage", "overview", "runner", "figures", "trained"),
-    ("callbacks",),
-    ("training", "scaffolding"),
-)
+SILENT = {name for layer in LAYERS[8:-2] for name in layer}
 # Pronouns, participles and the like do not say what a variable holds.
 VAGUE = re.compile(
     "found|each|own|there|told|some|whole|known|asked|given|kept|one|wanted|here|now|this|that|these|those|said|meant|"
@@ -90,23 +83,19 @@ def files():
 
 @pytest.mark.slow
 def test_each_layer_imports_only_from_those_before_it():
+    rank = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
+    violations = []
     for path in files():
-        parts = ("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)
-        for package, layers in ((("ddjax",), LAYERS), (("ddjax", "experiments"), EXPERIMENTS)):
-            depth = len(package)
-            rank = {name: rank for rank, layer in enumerate(layers) for name in layer}
-            if parts[:depth] != package or parts[depth] == "__init__":
-                continue
-            for module in imports(path):
-                *above, room = module.split(".")[: depth + 1]
-                if tuple(above) == package and room in rank:
-                    assert rank[room] <= rank[parts[depth]], f"{path}: {module}"
+        limit = rank[path.relative_to(PACKAGE).with_suffix("").parts[0]]
+        packages = {module.split(".")[1] for module in imports(path) if module.startswith("ddjax.")}
+        violations += [f"{path.relative_to(PACKAGE)}: {name}" for name in packages if rank.get(name, 0) > limit]
+    assert violations == []
 
 
 def test_only_the_code_that_opens_folders_knows_earlier_releases():
     readers = {"figures", "migration", "reports", "storage", "studies", "sweeps", "trained"}
     for path in files():
-        if any(module.startswith("ddjax.experiments.migration") for module in imports(path)):
+        if any(module.startswith("ddjax.storage.migration") for module in imports(path)):
             assert readers & {*path.relative_to(PACKAGE).parts}, path
 
 
@@ -116,9 +105,7 @@ def test_no_files_import_each_other():
     assert {*graphlib.TopologicalSorter(graph).static_order()} == {*modules}
 
 
-FLAG_READER = (
-    PACKAGE / "experiments/options/read_flags.py"
-)  # it looks at the flags of a user's script, and defines none
+FLAG_READER = PACKAGE / "hashing/read_flags.py"  # it looks at the flags of a user's script, and defines none
 
 
 def test_absl_is_imported_only_to_parse_and_to_compare_flags():
@@ -129,7 +116,7 @@ def test_absl_is_imported_only_to_parse_and_to_compare_flags():
 
 def test_experiments_neither_print_nor_know_the_commands():
     for path in files():
-        if path.relative_to(PACKAGE).parts[0] in ("experiments", "sweeps", "studies", "reports", "benchmarks"):
+        if path.relative_to(PACKAGE).parts[0] in SILENT:
             assert not any(module.startswith(("ddjax.cli", "tqdm")) for module in imports(path)), path
             assert "print" not in {getattr(node, "id", "") for node in ast.walk(ast.parse(path.read_text("utf-8")))}, (
                 path

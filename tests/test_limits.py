@@ -5,8 +5,8 @@ import tracemalloc
 import pytest
 
 import ddjax
-from ddjax.experiments.options.flag_files import expand_flag_files
 from ddjax.networks import build_topology
+from ddjax.settings.flag_files import expand_flag_files
 
 BILLION = 10**9
 

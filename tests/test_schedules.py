@@ -8,8 +8,8 @@ from testlib.commands import FAST, call, rows
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings
-from ddjax.experiments.storage.resuming import check_resume
 from ddjax.schedules import SCHEDULES, build_schedule
+from ddjax.storage.resuming import check_resume
 
 
 @pytest.mark.parametrize(

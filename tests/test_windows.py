@@ -22,14 +22,14 @@ import pytest
 import ddjax
 from ddjax.backend import host
 from ddjax.cli import predict
-from ddjax.commands import quote
 from ddjax.data.digests import digest_path
 from ddjax.errors import explain_long_path
-from ddjax.experiments.figures.network_figure import read_run
-from ddjax.experiments.migration.inputs import list_file_digests
-from ddjax.experiments.storage.files import find_newest, write_atomically
+from ddjax.figures.network_figure import read_run
 from ddjax.registry import partition_spec
-from ddjax.text_files import read_text
+from ddjax.storage.files import find_newest, write_atomically
+from ddjax.storage.migration.inputs import list_file_digests
+from ddjax.text.commands import quote
+from ddjax.text.files import read_text
 
 pytestmark = pytest.mark.usefixtures("sketched")
 TINY = {"algorithm": "local", "models": "linear", "devices": 2, "rounds": 3, "eval_every": 1, "host_devices": 1}

@@ -50,18 +50,27 @@ from ddjax.algorithms import (
     scaffold,
     student_distillation,
 )
-from ddjax.algorithms.fedavg import build_fedavg
+from ddjax.algorithms.consensus.operations import ConsensusOperations
+from ddjax.algorithms.fedavg import FEDERATED, build_fedavg
 from ddjax.algorithms.methods import baselines  # noqa: F401 (registers its algorithms)
-from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, DETECTORS, AlgorithmEntry
+from ddjax.algorithms.methods.operations import Operations
+from ddjax.algorithms.protocols.operations import ProtocolOperations
+from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, DETECTORS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.algorithms.variants import Clients, Parameters, Update, Uploads, Variant, Weights
 
 __all__ = [
     "ALGORITHMS",
     "CONSENSUS",
     "DETECTORS",
+    "FEDERATED",
+    "MIXING",
+    "TRAINING",
     "AlgorithmEntry",
     "Clients",
+    "ConsensusOperations",
+    "Operations",
     "Parameters",
+    "ProtocolOperations",
     "Update",
     "Uploads",
     "Variant",

@@ -207,7 +207,15 @@ def build_fedavg(
 
         predict = predict_personalized
         extras["devices"] = rounds.personalize
-    return Algorithm(rounds.init, rounds.round, predict, rounds.message_bytes, population.check, extras)
+    return Algorithm(
+        rounds.init,
+        rounds.round,
+        predict,
+        rounds.message_bytes,
+        population.check,
+        extras,
+        server_options=(rounds.round, options),
+    )
 
 
 class ServerOptions(NamedTuple):
@@ -221,8 +229,8 @@ class ServerOptions(NamedTuple):
 
 def find_server_options(algorithm: Algorithm) -> ServerOptions:
     """Return the options that an algorithm applies; the defaults if its round is not that of `build_fedavg`."""
-    rounds = getattr(algorithm.round, "__self__", None)
-    return rounds.options if isinstance(rounds, _Rounds) else ServerOptions()
+    round, options = algorithm.server_options or (None, None)
+    return options if round == algorithm.round else ServerOptions()
 
 
 class _Turn(NamedTuple):

@@ -5,9 +5,9 @@ import jax
 from ddjax.algorithms.fedavg import CLIENT_SETTINGS, PERSONALIZED, build_fedavg
 from ddjax.algorithms.registry import ALGORITHMS
 from ddjax.algorithms.variants import Update, Uploads, Variant
+from ddjax.backend.limits import MOST_STEPS
 from ddjax.errors import check_number
 from ddjax.learning import LocalStep, Population
-from ddjax.limits import MOST_STEPS
 from ddjax.mixing import Compressor
 from ddjax.registry import Argument, integer_in_range, number_in_range
 from ddjax.stacked import fill_missing, replicate_tree, scale, subtract, weighted_sum, without_statistics

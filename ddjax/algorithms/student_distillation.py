@@ -23,7 +23,7 @@ from ddjax.learning.projection import add_input_noise
 from ddjax.learning.reference_phase import check_reference_batch
 from ddjax.learning.sampling import update_sampled
 from ddjax.learning.views import VIEWS, choose_views
-from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
+from ddjax.mixing.compression import COMPRESSORS
 from ddjax.networks import Faulty
 from ddjax.registry import Parameter
 from ddjax.stacked import fill_missing, select_devices
@@ -256,7 +256,7 @@ def _drop_idle_decay(entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
 
 
 def _warn_of_compressor(run: Any) -> str:
-    if not ((spec := run.settings.compressor) and shrinks_messages(COMPRESSORS.parse(spec).build())):
+    if not ((spec := run.settings.compressor) and COMPRESSORS.parse(spec).build().shrinks):
         return warn_of_few_bits(run, 4)
     return (
         f"the compressor {spec.partition(':')[0]} shrinks messages, and student_distillation cannot correct that, "

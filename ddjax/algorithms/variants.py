@@ -13,8 +13,8 @@ from ddjax.backend.eager import is_eager
 from ddjax.backend.mistakes import is_users_file, locate_function
 from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
 from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
+from ddjax.text.phrases import format_count
 from ddjax.types import Problem, PyTree
 
 _LOCAL_OPTIONS: tuple[str, ...] = ("start", "correct", "corrections", "term", "arrays", "step", "carried")

@@ -10,13 +10,7 @@ from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.preferences import FEWEST_DRAWS
 from ddjax.learning.projection import is_linear_in_parameters
 from ddjax.mixing.average import weighted_average
-from ddjax.mixing.compression import (
-    COMPRESSORS,
-    Compressor,
-    get_variance,
-    is_entrywise,
-    round_to_bits,
-)
+from ddjax.mixing.compression import COMPRESSORS, Compressor, round_to_bits
 from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 from ddjax.types import Mixer
@@ -24,7 +18,7 @@ from ddjax.types import Mixer
 
 def get_mixer(run: Any) -> Mixer:
     """Return the mixer that the run has given to its algorithm; without one, the devices simply average."""
-    return run.algorithm.extras["_mixers"].get(run.resolved.entry.mixes) or weighted_average()
+    return run.algorithm.mixers.get(run.resolved.entry.mixes) or weighted_average()
 
 
 def _find_compressor(run: Any) -> Compressor | None:
@@ -65,8 +59,8 @@ def warn_of_rare_draws(run: Any) -> str:
     draws = settings.rounds * batch_size / size
     if batch_size >= size or not 0 < draws < FEWEST_DRAWS:
         return ""
-    if trace := run.algorithm.extras.get("_rule_outline"):
-        outline = trace(run.problem)
+    if analysis := run.algorithm.rule:
+        outline = analysis.outline(run.problem)
         has_targets = outline.trains_on_targets or outline.epochs
         if outline.predicts_first or not has_targets:
             return ""
@@ -100,10 +94,10 @@ def warn_of_oscillation(run: Any) -> str:
 def warn_of_invalid_targets(run: Any) -> str:
     """Warn if a user's consensus rule turns soft decisions into targets that are no probabilities."""
     settings = run.resolved.settings
-    describe = run.algorithm.extras.get("_describe_invalid_targets")
-    if not describe or not find_rule(settings.consensus).needs_checks or settings.debug:  # the rule may print
+    analysis = run.algorithm.rule
+    if not analysis or not find_rule(settings.consensus).needs_checks or settings.debug:  # the rule may print
         return ""
-    fault = describe(run.problem, settings.rounds)
+    fault = analysis.describe_invalid_targets(run.problem, settings.rounds)
     return fault and f"--consensus={settings.consensus} {fault}"
 
 
@@ -114,9 +108,9 @@ def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
     if not compressor or "copies" in get_mixer(run).traits:
         return ""
     shape = settings.reference_batch_size or len(run.problem.reference), run.population.outputs_count(run.problem)
-    if is_entrywise(compressor):  # so that the usual compressors need no compilation
+    if compressor.is_entrywise:  # so that the usual compressors need no compilation
         is_weak = compressor.message_bytes(shape) < round_to_bits(bits).message_bytes(shape)
-    elif "soft_decisions" in (entry.mixes, entry.sends) and not get_variance(compressor):
+    elif "soft_decisions" in (entry.mixes, entry.sends) and not compressor.variance:
         is_weak = run.population.groups[0].learner.task.has_logits and erases_soft_decisions(compressor, shape)
     else:
         is_weak = is_coarser(compressor, bits, shape)
@@ -151,9 +145,9 @@ def warn_of_few_bits_for_rule(run: Any) -> str:
     if not (compressor := _find_compressor(run)):
         return ""
     if not rule.sends_probabilities:  # then only an unbiased compressor can be judged
-        sent = run.algorithm.extras["_rule_outline"](run.problem).arrays
+        sent = run.algorithm.rule.outline(run.problem).arrays
         is_compensated = rule.state and not all(array.is_gathered for array in sent)
-        if not (is_compensated and get_variance(compressor)):
+        if not (is_compensated and compressor.variance):
             return ""
         return warn_of_few_bits(run, 4, f", or declare sends_probabilities=True if that holds for {rule.name}")
     if "relayed" in traits:
@@ -182,8 +176,8 @@ def warn_of_public_statistics(run: Any) -> str:
 def warn_of_rule_statistics(run: Any) -> str:
     """Apply `warn_of_public_statistics` to a consensus rule that distils in a phase of its own."""
     warning = warn_of_public_statistics(run)
-    outline = run.algorithm.extras.get("_rule_outline")
-    return warning if warning and outline and outline(run.problem).epochs else ""
+    analysis = run.algorithm.rule
+    return warning if warning and analysis and analysis.outline(run.problem).epochs else ""
 
 
 def warn_of_short_local_training(run: Any) -> str:

@@ -22,17 +22,17 @@ from ddjax.cli.streams import write_encodable
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError, TrainingInterrupted, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
-from ddjax.experiments.options.fields import Field, Sweep, builtin_fields, stored_name
-from ddjax.experiments.options.parameters import list_shipped_fields
-from ddjax.experiments.options.request import GivenSettings, read_with_presets
-from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, MetricsLogger
-from ddjax.experiments.stopwatch import Clock
-from ddjax.experiments.trained.run import RunCollector, TrainedRun
-from ddjax.experiments.training import PHASES, Caller, run_training
 from ddjax.registry import bound_objects
+from ddjax.settings.fields import Field, Sweep, builtin_fields, stored_name
+from ddjax.settings.parameters import list_shipped_fields
+from ddjax.settings.request import GivenSettings, read_with_presets
+from ddjax.settings.settings import Settings
 from ddjax.sweeps import plan
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
+from ddjax.trained.run import RunCollector, TrainedRun
+from ddjax.training.single_run import PHASES, Caller, run_training
+from ddjax.training.stopwatch import Clock
 
 if TYPE_CHECKING:
     import pandas as pd

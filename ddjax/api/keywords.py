@@ -1,9 +1,10 @@
 """Types of the keywords of `ddjax.train` and `ddjax.sweep`; the defaults are in `Settings` and `SweepSettings`.
 
 Every keyword accepts `None`, which stands for its default. A keyword that takes Python objects has the type `Any`.
+`python docs/generate_reference.py` writes the keywords from the declarations of the settings.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from os import PathLike
 from typing import Any, Generic, TypeAlias, TypedDict, TypeVar
 
@@ -23,14 +24,14 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     algorithm: Any
     rounds: Integers
     seed: Integers
-    include: Text | Sequence[Text] | None
+    include: Any
     recommended: bool | None
     dataset: Any
     target_column: Texts
-    ignore_columns: Texts | Sequence[str]
-    keep_columns: Texts | Sequence[str]
+    ignore_columns: Sequence[Any] | float | Texts
+    keep_columns: Sequence[Any] | float | Texts
     example_unit: Texts
-    input_key: Texts | Sequence[str]
+    input_key: Sequence[Any] | float | Texts
     target_key: Texts
     data_dir: Texts
     encoding: Texts
@@ -46,7 +47,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     examples_per_device: Integers
     reference_size: Integers
     reference_dataset: Any
-    reference_classes: Texts | Sequence[str]
+    reference_classes: Sequence[Any] | float | Texts
     reference_alpha: Numbers
     reference_known: Numbers
     reference_bits: Integers
@@ -70,7 +71,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     participation: Numbers
     training_rates: Texts
     link_rates: Texts
-    clock: Texts | Sequence[str]
+    clock: Sequence[Any] | float | Texts
     byzantine: Texts
     mixing: Any
     parameter_mixing: Any
@@ -86,7 +87,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     message_delay: Integers
     proximal_weight: Numbers
     head_steps: Integers
-    head: Texts | Sequence[str]
+    head: Sequence[Any] | float | Texts
     server_step_size: Numbers
     client_selection: Texts
     server_optimizer: Any
@@ -119,17 +120,13 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     parameters_every: Integers
     proxy: Any
     server_model: Any
-    ablate: str | Sequence[str] | None
+    ablate: Sequence[Any] | float | Texts
     views: Texts
     fit_iterations: Integers
     distillation_epochs: Integers
     pretraining_steps: Integers
     warmup_steps: Integers
     sharpening_temperature: Numbers
-    pull: Numbers
-    decay: Numbers
-    damping: Numbers
-    rank: Integers
     knowledge_step_size: Numbers
     knowledge_penalty: Numbers
     homogenize_after: Integers
@@ -141,12 +138,12 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     learning_rate: Any
     learning_rate_schedule: Any
     learning_rate_warmup: Integers
+    sam_radius: Numbers
     gradient_noise: Numbers
     l1_penalty: Numbers
     nonconvex_penalty: Numbers
-    sam_radius: Numbers
     weight_decay: Numbers
-    augment: Texts | Sequence[str]
+    augment: Sequence[Any] | float | Texts
     logit_adjustment: Numbers
     batch_size: Integers
     local_steps: Integers
@@ -160,7 +157,9 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     output_dir: Text | None
     eval_every: Integers
     metrics: Any
-    target_accuracy: str | float | Sequence[float] | None
+    target_accuracy: Sequence[Any] | float | Text | None
+    checkpoint_minutes: float | None
+    model_megabytes: int | None
     tensorboard: bool | None
     device_chunk: Integers
     mixing_product: Texts
@@ -170,6 +169,10 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     host_devices: int | None
     autotune: bool | None
     cuda_graph: bool | None
+    pull: Numbers
+    decay: Numbers
+    damping: Numbers
+    rank: Integers
 
 
 class TrainKeywords(_Keywords[int | Formula | None, float | Formula | None, Text | None, bool | None], total=False):
@@ -177,10 +180,8 @@ class TrainKeywords(_Keywords[int | Formula | None, float | Formula | None, Text
 
     debug: bool | None
     checkpoint_every: int | None
-    checkpoint_minutes: float | None
-    model_megabytes: int | None
     resume: bool | None
-    coordinator_address: str | None
+    coordinator_address: Text | None
     num_processes: int | None
     process_id: int | None
 
@@ -189,17 +190,15 @@ class SweepKeywords(_Keywords[_Axis[int | Formula], _Axis[float | Formula], _Axi
     """Keywords of `ddjax.sweep`."""
 
     seeds: int | None
-    grid: str | Mapping[str, Any] | Sequence[str | Mapping[str, Any]] | None
-    zip: str | Sequence[Any] | None
-    exclude: str | Sequence[Any] | None
-    shard: str | None
-    scheduler: str | None
-    select: str | None
-    select_per: str | Sequence[str] | None
-    select_megabytes: str | float | Sequence[float] | None
+    grid: Any
+    zip: Any
+    exclude: Any
+    shard: Text | None
+    scheduler: Text | None
+    select: Text | None
+    select_per: Sequence[Any] | float | Text | None
+    select_megabytes: Sequence[Any] | float | Text | None
     trials: int | None
     trial_seeds: int | None
     runs_at_once: int | None
     all_accelerators: bool | None
-    checkpoint_minutes: float | None
-    model_megabytes: int | None

@@ -12,10 +12,10 @@ from ddjax.algorithms.consensus.rule import STEP_SIZE, make_rule
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.protocols.entries import Protocol, make_protocol_entry
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import Field, Role, builtin_fields
-from ddjax.experiments.options.parameters import ADDED_SETTINGS
-from ddjax.experiments.options.settings import Settings
 from ddjax.registry import ConfiguredEntry, Parameter, note_definition, record_registrations
+from ddjax.settings.fields import Field, Role, builtin_fields
+from ddjax.settings.parameters import ADDED_SETTINGS
+from ddjax.settings.settings import Settings
 
 # Settings of ddjax that a method may take, because they do nothing but reach an algorithm.
 _SHARED = {"learning_rate", "local_steps", "momentum", "proximal_weight"}

@@ -18,12 +18,12 @@ from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.factory import OPTIONAL
-from ddjax.experiments.options.fields import Role, Sweep
-from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.request import GivenSettings
-from ddjax.experiments.options.resolution import unused_settings
-from ddjax.experiments.options.settings import Settings
+from ddjax.settings.fields import Role, Sweep
+from ddjax.settings.measurements import enabled_measurements
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.request import GivenSettings
+from ddjax.settings.resolution import unused_settings
+from ddjax.settings.settings import Settings
 from ddjax.simulation.pure import compute_run_metrics
 from ddjax.simulation.simulation import open_core
 from ddjax.types import Algorithm, Problem

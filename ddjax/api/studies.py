@@ -8,9 +8,10 @@ from typing import Any
 from ddjax.api.functions import _refuse_without_folder, _Reporter, _save_on_signals
 from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.errors import InputError
-from ddjax.experiments.options.keywords import include_named_files
-from ddjax.experiments.options.request import read_with_presets
-from ddjax.reports.study import Study, write_study
+from ddjax.reports.study import Study
+from ddjax.reports.study_page import write_study
+from ddjax.settings.keywords import include_named_files
+from ddjax.settings.request import read_with_presets
 from ddjax.studies.device_loss import DeviceLoss, convert_device_loss
 from ddjax.studies.rules import read_rule, takes_rule
 from ddjax.studies.running import execute_study, prepare_study

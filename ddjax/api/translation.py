@@ -11,18 +11,18 @@ from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import USUAL_ELSEWHERE, Field, builtin_fields, stored_name
-from ddjax.experiments.options.grids import Grid, blaming
-from ddjax.experiments.options.keywords import convert_keywords, include_named_files
-from ddjax.experiments.options.parameters import (
+from ddjax.registry import as_spec, bound_objects
+from ddjax.settings.fields import USUAL_ELSEWHERE, Field, builtin_fields, stored_name
+from ddjax.settings.grids import Grid, blaming
+from ddjax.settings.keywords import convert_keywords, include_named_files
+from ddjax.settings.parameters import (
     describe_undeclared_argument,
     list_parameter_fields,
     offer_parameters,
     setting_fields,
 )
-from ddjax.experiments.options.request import GivenSettings
-from ddjax.experiments.options.settings import Settings, list_derived_fields
-from ddjax.registry import as_spec, bound_objects
+from ddjax.settings.request import GivenSettings
+from ddjax.settings.settings import Settings, list_derived_fields
 from ddjax.studies.settings import StudySettings
 from ddjax.sweeps.plan import LISTED, SweepSettings, sweep_fields
 

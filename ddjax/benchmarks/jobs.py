@@ -12,8 +12,8 @@ from ddjax.benchmarks.planning import plan_row
 from ddjax.benchmarks.settings import BenchmarkSettings
 from ddjax.benchmarks.targets import Target
 from ddjax.benchmarks.workloads import Case
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.settings import Settings
+from ddjax.settings.extensions import include_files
+from ddjax.settings.settings import Settings
 
 Job = tuple[Case, Callable[[], dict]]  # a workload, and the function that computes its row
 

@@ -19,7 +19,7 @@ from ddjax.benchmarks.settings import BenchmarkSettings
 from ddjax.benchmarks.workloads import Case
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.options.settings import Settings
+from ddjax.settings.settings import Settings
 from ddjax.simulation import Simulation
 from ddjax.simulation.batch import stack_totals
 from ddjax.types import Algorithm, Problem

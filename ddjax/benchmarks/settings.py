@@ -7,18 +7,18 @@ import math
 from collections.abc import Collection
 from functools import partial
 
+from ddjax.backend.limits import MOST_ITEMS
 from ddjax.benchmarks.targets import TARGETS, Target, parse_target
 from ddjax.benchmarks.workloads import PRIVATE_EXAMPLES, REFERENCE_SIZE, WORK, Case, is_included
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import Field, setting
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.settings import Settings
-from ddjax.limits import MOST_ITEMS
 from ddjax.models import MODELS, parse_models
 from ddjax.models.modules import is_converted
 from ddjax.networks import TOPOLOGIES
-from ddjax.phrases import install_hint
+from ddjax.settings.extensions import include_files
+from ddjax.settings.fields import Field, setting
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.settings import Settings
+from ddjax.text.phrases import install_hint
 
 _lists = partial(setting, section="Workloads to measure or plan (comma-separated lists)")
 _measurement = partial(setting, section="Measurement")

@@ -13,8 +13,8 @@ import jax
 from ddjax.backend import unstable
 from ddjax.backend.host import read_xla_flags
 from ddjax.errors import InputError
-from ddjax.phrases import install_hint
 from ddjax.registry import Argument, Entry, Registry, number_in_range
+from ddjax.text.phrases import install_hint
 
 # Number of chips → shape of the slice.
 _SLICES = {1: "1x1", 4: "2x2", 8: "2x4", 16: "4x4", 32: "4x8", 64: "8x8"}

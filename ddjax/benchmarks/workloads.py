@@ -13,7 +13,7 @@ from ddjax.algorithms.dsgd import dsgd
 from ddjax.algorithms.fedavg import fedavg
 from ddjax.algorithms.local import local
 from ddjax.backend.footprint import matmul_flops
-from ddjax.experiments.descriptions import execution_strategies
+from ddjax.descriptions import execution_strategies
 from ddjax.learning import Group, Population, choose_chunk_size, supervised_learner
 from ddjax.learning.micro_batches import accumulate_gradients
 from ddjax.mixing.average import weighted_average

@@ -19,16 +19,14 @@ from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
 from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation, message_prefix, quote
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.formatting.units import format_number
-from ddjax.experiments.options.fields import Field
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import files
 from ddjax.learning import TASKS
+from ddjax.settings.fields import Field
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.settings import Settings
+from ddjax.storage import files
 from ddjax.sweeps import plan, selection
 from ddjax.sweeps.context import Context, open_sweep
 from ddjax.sweeps.course import plan_from_command_line, select
@@ -42,6 +40,8 @@ from ddjax.sweeps.recommendation import (
     flag_lines,
     rank_answers,
 )
+from ddjax.text.commands import command_invocation, message_prefix, quote
+from ddjax.text.units import format_number
 
 # Flags of a sweep that follow from the limits.
 _DERIVED = ("rounds", "eval_every", "evaluate_on", "local_epochs", "target_accuracy", "shard")

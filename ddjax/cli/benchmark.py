@@ -71,10 +71,10 @@ from ddjax.benchmarks.settings import (
 )
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation
 from ddjax.errors import InputError
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.files import write_atomically
+from ddjax.settings.settings import Settings
+from ddjax.storage.files import write_atomically
+from ddjax.text.commands import command_invocation
 
 
 def run_benchmark(command_line: CommandLine) -> int:

@@ -5,10 +5,10 @@ import sys
 from collections.abc import Collection, Iterator, Mapping
 
 from ddjax.cli.flags import one_line
+from ddjax.descriptions.overview import describe_experiment, describe_results
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.overview import describe_experiment, describe_results
-from ddjax.experiments.trained.storage import Selection
 from ddjax.simulation import Evaluation
+from ddjax.storage.model_files import Selection
 
 
 def print_overview(built: Experiment, flag_names: Collection[str] = ()) -> None:

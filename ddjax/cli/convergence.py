@@ -22,14 +22,16 @@ from ddjax.cli import sweep
 from ddjax.cli.console import tolerate_figure_errors
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation, message_prefix
 from ddjax.errors import InputError
-from ddjax.experiments.storage.files import FolderLock
-from ddjax.reports.study import Study, write_study
-from ddjax.studies import page, running
+from ddjax.reports import study_page as page
+from ddjax.reports.study import Study
+from ddjax.reports.study_page import write_study
+from ddjax.storage.files import FolderLock
+from ddjax.studies import running
 from ddjax.studies.settings import StudySettings, study_fields
 from ddjax.sweeps.context import open_sweep
 from ddjax.sweeps.plan import SweepRun
+from ddjax.text.commands import command_invocation, message_prefix
 
 
 class _Console(sweep._Console):

@@ -17,7 +17,6 @@ from tqdm import tqdm
 
 from ddjax import data
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.commands import command_invocation, quote
 from ddjax.data.preprocessing.pretrained import (
     FeatureExtractor,
     RawExamples,
@@ -28,15 +27,16 @@ from ddjax.data.preprocessing.pretrained import (
 )
 from ddjax.data.preprocessing.transform import describe_unscaled
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.units import format_bytes, format_duration
-from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.fields import setting
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.files import atomic_output_path, errors_with_filename
 from ddjax.models.features import module_features
 from ddjax.models.hub import Pretrained, is_pretrained
-from ddjax.phrases import format_count
+from ddjax.settings.extensions import include_digests
+from ddjax.settings.fields import setting
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.settings import Settings
+from ddjax.storage.files import atomic_output_path, errors_with_filename
+from ddjax.text.commands import command_invocation, quote
+from ddjax.text.phrases import format_count
+from ddjax.text.units import format_bytes, format_duration
 
 _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 

@@ -12,18 +12,18 @@ from absl import flags
 
 from ddjax.cli import signals, streams
 from ddjax.cli.help_texts import full_help, help_on, main_help
-from ddjax.commands import command_invocation, quote
 from ddjax.errors import DivergedError, InputError, explain_long_path
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.fields import FLAG_NAMES, USUAL_ELSEWHERE, Field, Sweep
-from ddjax.experiments.options.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
-from ddjax.experiments.options.formulas import mentions_devices
-from ddjax.experiments.options.grids import collect_grids, list_assignments
-from ddjax.experiments.options.parameters import describe_undeclared_argument
-from ddjax.experiments.options.parameters import setting_fields as fields_of
-from ddjax.experiments.options.request import GivenSettings, read_with_presets
-from ddjax.experiments.options.settings import Settings
 from ddjax.registry import describe_overridden
+from ddjax.settings.extensions import include_files
+from ddjax.settings.fields import FLAG_NAMES, USUAL_ELSEWHERE, Field, Sweep
+from ddjax.settings.flag_files import expand_flag_files, included_files, inherited_flags, names_in_files
+from ddjax.settings.formulas import mentions_devices
+from ddjax.settings.grids import collect_grids, list_assignments
+from ddjax.settings.parameters import describe_undeclared_argument
+from ddjax.settings.parameters import setting_fields as fields_of
+from ddjax.settings.request import GivenSettings, read_with_presets
+from ddjax.settings.settings import Settings
+from ddjax.text.commands import command_invocation, quote
 
 CommandLine = GivenSettings
 

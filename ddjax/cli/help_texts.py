@@ -5,10 +5,10 @@ import textwrap
 from collections.abc import Iterable, Mapping
 
 from ddjax.errors import unknown_name_error
-from ddjax.experiments.options.fields import ADDED_SECTION, Field, stored_name
-from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files
-from ddjax.experiments.options.resolution import used_by
-from ddjax.experiments.options.settings import select_fields
+from ddjax.settings.fields import ADDED_SECTION, Field, stored_name
+from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
+from ddjax.settings.resolution import used_by
+from ddjax.settings.settings import select_fields
 
 MAIN = select_fields(lambda field: field.is_main).keys()  # of a run
 _EXAMPLE_ALGORITHMS = ["distillation", "student_distillation", "fedavg", "scaffold", "dsgd", "local"]

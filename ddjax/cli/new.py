@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.commands import command_invocation, quote
+from ddjax.cli.scaffolding import Template, create_project
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import setting
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.scaffolding import Template, create_project
+from ddjax.settings.fields import setting
+from ddjax.settings.parameters import setting_fields
+from ddjax.text.commands import command_invocation, quote
 
 # A working project, and the name and title of its algorithm.
 _TEMPLATE = Path(__file__).with_name("template")

@@ -22,9 +22,8 @@ from pathlib import Path
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation
 from ddjax.errors import InputError
-from ddjax.experiments.figures.run_figures import (
+from ddjax.figures.run_figures import (
     find_figure_format,
     plot,
     plot_confusion,
@@ -33,11 +32,12 @@ from ddjax.experiments.figures.run_figures import (
     plot_timeline,
     save_figure,
 )
-from ddjax.experiments.options.fields import setting
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.storage.configs import holds_sweep
-from ddjax.experiments.storage.mirror import download_folder
 from ddjax.reports.plotting import plot_results, read_plotted
+from ddjax.settings.fields import setting
+from ddjax.settings.parameters import setting_fields
+from ddjax.storage.configs import holds_sweep
+from ddjax.storage.mirror import download_folder
+from ddjax.text.commands import command_invocation
 
 _OF_ONE_RUN = {
     "network": plot_network,

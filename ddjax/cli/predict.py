@@ -15,12 +15,12 @@ import numpy as np
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation, message_prefix
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import setting
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.storage.files import atomic_output_path, escape_formula
-from ddjax.experiments.trained.run import TrainedRun
+from ddjax.settings.fields import setting
+from ddjax.settings.parameters import setting_fields
+from ddjax.storage.files import atomic_output_path, escape_formula
+from ddjax.text.commands import command_invocation, message_prefix
+from ddjax.trained.run import TrainedRun
 
 
 @dataclasses.dataclass(frozen=True)

@@ -13,10 +13,10 @@ import jax
 from tqdm import tqdm
 
 from ddjax.backend.waits import observe_waits
-from ddjax.experiments.formatting.scores import summarize_evaluation
-from ddjax.experiments.formatting.units import format_duration
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.simulation import Evaluation, Progress
+from ddjax.simulation.summaries import summarize_evaluation
+from ddjax.text.units import format_duration
 
 _SAY_EVERY = 7.0  # seconds between two lines if stderr is not a terminal
 _SHORT_WAIT = 2.0  # seconds of a wait that is not shown

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
 from ddjax.cli.progress import WaitDisplay
-from ddjax.commands import command_invocation
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.status import STATES, RunStatus, SweepStatus, read_status
+from ddjax.text.commands import command_invocation
+from ddjax.text.phrases import format_count
 
 
 def _format_row(run: RunStatus, division: Division | None) -> dict[str, str]:

@@ -24,10 +24,7 @@ from ddjax.cli import signals
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.cli.progress import WaitDisplay
 from ddjax.cli.sweep_progress import Display
-from ddjax.commands import command_invocation, current_command_line, message_prefix, quote
 from ddjax.errors import InputError
-from ddjax.experiments.stopwatch import process_age
-from ddjax.phrases import format_count
 from ddjax.reports.comparison import ABOUT_BOLD, compare_runs
 from ddjax.reports.curves import find_curves
 from ddjax.reports.read import read_results
@@ -36,6 +33,9 @@ from ddjax.sweeps import course, plan
 from ddjax.sweeps.context import Context, open_sweep
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.sweeps.stored_plan import read_plan
+from ddjax.text.commands import command_invocation, current_command_line, message_prefix, quote
+from ddjax.text.phrases import format_count
+from ddjax.training.stopwatch import process_age
 
 _MOST_ROWS = 50_000  # of results; with more, making the main table would delay the end of a sweep
 

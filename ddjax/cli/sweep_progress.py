@@ -8,12 +8,12 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 
 from ddjax.cli.progress import open_progress_bar
-from ddjax.experiments.formatting.units import format_duration
-from ddjax.phrases import format_count
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.reporter import SweepDisplay
 from ddjax.sweeps.schedule import BatchQueue, replay_schedule
+from ddjax.text.phrases import format_count
+from ddjax.text.units import format_duration
 
 _DRAW_EVERY = 1.0  # seconds between two refreshes of the progress bar in a terminal
 _MOST_SHOWN = 4  # active batches in a line; a large node has one for each core

@@ -17,14 +17,14 @@ from ddjax.backend.waits import observe_waits
 from ddjax.cli import console, signals
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
 from ddjax.cli.progress import ProgressBar, WaitDisplay
-from ddjax.commands import command_invocation, message_prefix, quote
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import Callback, RunState
-from ddjax.experiments.stopwatch import Clock, process_age
-from ddjax.experiments.trained.storage import select_models
-from ddjax.experiments.training import PHASES, Caller, run_training
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.settings import Settings
 from ddjax.simulation import Checkpoints
+from ddjax.storage.model_files import select_models
+from ddjax.text.commands import command_invocation, message_prefix, quote
+from ddjax.training.single_run import PHASES, Caller, run_training
+from ddjax.training.stopwatch import Clock, process_age
 
 
 class _Console(Callback):

@@ -41,8 +41,8 @@ from ddjax.data.tabular.roles import Roles, assign_roles, explain_identifiers
 from ddjax.data.tabular.table import Table, concatenate_tables
 from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
-from ddjax.ordering import differ_only_in_numbers
-from ddjax.phrases import format_count
+from ddjax.text.ordering import differ_only_in_numbers
+from ddjax.text.phrases import format_count
 
 _BYTES_PER_LETTER = 8  # of a text while it is split into words
 

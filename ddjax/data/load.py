@@ -22,7 +22,7 @@ from ddjax.data.readers.memory import find_object_format, open_objects
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
 from ddjax.registry import as_spec, bound_objects
-from ddjax.text_files import COMPRESSED_SUFFIXES, check_not_special_file
+from ddjax.text.files import COMPRESSED_SUFFIXES, check_not_special_file
 
 # Functions that open files of other kinds, by the ending of the name.
 _READERS = {

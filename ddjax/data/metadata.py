@@ -11,8 +11,8 @@ from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
-from ddjax.errors import InputError
-from ddjax.phrases import format_count
+from ddjax.data.reference_set import ReferenceRecord, ReferenceSet
+from ddjax.text.phrases import format_count
 from ddjax.types import Problem
 
 _PADDED_SAMPLE = 10_000  # texts from which the padding is inferred
@@ -94,23 +94,6 @@ class ExampleCounts(TypedDict):
     evaluated_on: str
 
 
-class ReferenceSet(TypedDict):
-    """Metadata of the reference set: its source, how many of its examples each device holds, and its size in bytes.
-
-    `mismatches` are warnings that its inputs seem to have another scale than the private ones. `bits` is present if
-    its numbers are rounded, and `is_raw` if some devices receive raw examples instead of their features.
-    """
-
-    source: str
-    known: int
-    labels: bool
-    bytes_per_device: int
-    bytes_to_distribute: int
-    mismatches: NotRequired[list[str]]
-    bits: NotRequired[int]
-    is_raw: NotRequired[bool]
-
-
 class Owners(TypedDict):
     """Owners of examples, such as writers or speakers, and their assignment to devices.
 
@@ -167,7 +150,7 @@ class Metadata(TypedDict):
     columns: list[dict[str, Any]]
     standardized: dict[str, dict[str, Any]]
     examples: ExampleCounts
-    reference: ReferenceSet
+    reference: ReferenceRecord
     duplicates: int
     notes: list[str]
     typical: NotRequired[dict[str, Any]]
@@ -236,7 +219,7 @@ def describe_problem(
         columns=[column._asdict() for column in dataset.columns],
         standardized={"inputs": inputs, "targets": targets},
         examples=examples,
-        reference=_describe_reference(dataset, problem, options.reference_source),
+        reference=ReferenceSet(dataset, problem, options.reference_source).describe(),
         duplicates=0
         if options.evaluate_on == "training"
         else _count_duplicates(dataset, np.concatenate([rows.private, rows.reference]), rows.test),
@@ -283,45 +266,6 @@ def _join_owner_names(names: Sequence[str]) -> str:
     if len(names) > 1:
         return f"{len(names):,} owners: " + (" + ".join(names) if len(names) < 4 else f"{names[0]} … {names[-1]}")
     return names[0]
-
-
-def _describe_reference(dataset: Dataset, problem: Problem, source: str) -> ReferenceSet:
-    """Describe the reference set: its source, its size in memory, and the bytes needed to send it to devices."""
-    size = len(problem.reference)
-    labels = problem.reference_labels
-    if not size:
-        return {"source": source, "known": 0, "labels": False, "bytes_per_device": 0, "bytes_to_distribute": 0}
-    count = size if problem.known is None else int(np.asarray(problem.known[0]).sum())
-    label = 0 if labels is None else labels.nbytes // size
-    # Inputs travel as the dataset stores them, so that a pixel takes one byte; noise is made from a shared seed.
-    stored = min(dataset.x_train.dtype.itemsize, problem.reference.dtype.itemsize)
-    tokenizers = str(dataset.source.get("tokenizer", "")).count("+") + 1  # each makes its tokens of the same texts
-    sent = 0 if source == "noise" else problem.reference.size // size // tokenizers * stored + label
-    return {
-        "source": source or "the training data",
-        "known": count,
-        "labels": labels is not None,
-        "bytes_per_device": count * (problem.reference.nbytes // size + label),
-        "bytes_to_distribute": problem.network.devices * count * sent,
-    }
-
-
-def recount_reference(record: ReferenceSet, problem: Problem, shares: np.ndarray, raw_bytes: float) -> ReferenceSet:
-    """Let each device pay for its share `[N]` of the reference set's columns, or for raw examples if they are smaller.
-
-    Raises:
-      InputError: the set was rounded, but raw examples are smaller all the same.
-    """
-    labels = problem.reference_labels
-    label_bytes = 0 if labels is None else record["known"] * labels.nbytes // len(labels)
-    features = shares * (record["bytes_to_distribute"] / len(shares) - label_bytes)
-    sent = np.minimum(features, record["known"] * raw_bytes or np.inf)
-    is_raw = bool((sent < features).any())
-    if is_raw and "bits" in record:
-        raise InputError(f"--reference_bits saves nothing, because a raw example has {raw_bytes:,.0f} bytes")
-    record = record | {"bytes_per_device": round(shares.max() * record["bytes_per_device"])}
-    record = record | {"bytes_to_distribute": round(sent.sum()) + len(shares) * label_bytes}
-    return record | {"is_raw": True} if is_raw else record
 
 
 def collect_notes(

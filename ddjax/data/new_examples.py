@@ -31,7 +31,7 @@ from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows
 from ddjax.data.tabular.table import Table, find_target_column, match_ignoring_case, name_by_position
 from ddjax.data.texts import clean_text
 from ddjax.errors import InputError
-from ddjax.text_files import read_text
+from ddjax.text.files import read_text
 
 
 class NewExamples(NamedTuple):

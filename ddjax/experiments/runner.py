@@ -16,12 +16,12 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.sharding import to_host
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError, warn_user
+from ddjax.experiments import result_rows
 from ddjax.experiments.construction.experiment import Experiment, load_reference_labels
-from ddjax.experiments.descriptions.weaknesses import describe_collapse
-from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.storage import records
+from ddjax.experiments.weaknesses import describe_collapse
 from ddjax.learning.optimizers import has_own_learning_rate, is_schedule_state
+from ddjax.settings.measurements import enabled_measurements
+from ddjax.settings.parameters import setting_fields
 from ddjax.simulation import Evaluation, Progress, Snapshot
 
 
@@ -249,7 +249,7 @@ class Run:
         run.snapshot, run.evaluation = snapshot, evaluation
         if evaluation is not self._recorded:
             self._recorded = evaluation
-            row = records.metrics_row(run.experiment.settings, evaluation, self._reference, run.experiment.facts)
+            row = result_rows.metrics_row(run.experiment.settings, evaluation, self._reference, run.experiment.facts)
             run.rows.append(dict(row))
             is_last = int(snapshot.state.round) >= run.experiment.settings.rounds
             self.trained = self.notify("on_evaluation") or is_last
@@ -293,7 +293,7 @@ class Run:
 
         def summarize() -> dict[str, Any]:
             compiling = run.progress.seconds_compile
-            summary = records.build_summary(run.experiment, run.evaluation, compiling, run.rows, self._reference)
+            summary = result_rows.build_summary(run.experiment, run.evaluation, compiling, run.rows, self._reference)
             summary |= {name: value for name, value in self._added.items() if name not in summary}
             return summary | ({"stopped_early": True} if run.evaluation.round < settings.rounds else {})
 
@@ -304,7 +304,7 @@ class Run:
             with waiting_for(f"measuring {', '.join(pending)}"):
                 run.evaluation = run.experiment.measure(run.snapshot.state, run.evaluation)
             run.rows[-1] = (
-                records.metrics_row(settings, run.evaluation, self._reference, run.experiment.facts) | self._added
+                result_rows.metrics_row(settings, run.evaluation, self._reference, run.experiment.facts) | self._added
             )
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
             self.notify("on_end")

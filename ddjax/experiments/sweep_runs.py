@@ -11,21 +11,21 @@ from typing import Any, NamedTuple
 
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.factory import OPTIONAL
-from ddjax.experiments.options.extensions import include_digests
-from ddjax.experiments.options.fields import Field, Role, Sweep, builtin_fields
-from ddjax.experiments.options.grids import ANNOTATIONS, FORMULAS, Grid, parse_formulas
-from ddjax.experiments.options.objects import object_digests
-from ddjax.experiments.options.parameters import (
+from ddjax.settings.extensions import include_digests
+from ddjax.settings.fields import Field, Role, Sweep, builtin_fields
+from ddjax.settings.grids import ANNOTATIONS, FORMULAS, Grid, parse_formulas
+from ddjax.settings.objects import object_digests
+from ddjax.settings.parameters import (
     list_entry_fields,
     list_parameter_fields,
     list_selected_entries,
     select_parameters,
     setting_fields,
 )
-from ddjax.experiments.options.resolution import (
+from ddjax.settings.resolution import (
     resolve_settings,
 )
-from ddjax.experiments.options.settings import Settings
+from ddjax.settings.settings import Settings
 
 
 class _ListedFields(Mapping[str, Field]):

@@ -11,7 +11,7 @@ from ddjax.backend.strategies import is_tracing_for
 from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.models.packing import WORD
-from ddjax.phrases import format_count
+from ddjax.text.phrases import format_count
 from ddjax.types import Problem
 
 

@@ -75,8 +75,13 @@ def _have_statistics(devices: tuple[Device, ...]) -> bool:
 def _find_reusing_objective(population: Population, learner: Learner) -> Any:
     """Return the learner's `DeviceObjective` if its only step would repeat the forward pass; otherwise `None`."""
     # A wrapper may take the gradient at other parameters. The first of several steps would need its own program.
-    objective = getattr(learner.gradient, "__self__", None)
-    if not isinstance(objective, DeviceObjective) or population.local_steps > 1 or population.local_epochs:
+    objective = learner.device_objective
+    if (
+        not objective
+        or learner.gradient != objective.differentiate
+        or population.local_steps > 1
+        or population.local_epochs
+    ):
         return None
     return None if objective.micro_batch or objective.model.is_random or objective.shares_pass else objective
 

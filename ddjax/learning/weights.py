@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from ddjax.errors import InputError
 from ddjax.learning.layers import mark_last_layer
 from ddjax.models.parameters import by_name, from_names
-from ddjax.phrases import format_count
+from ddjax.text.phrases import format_count
 from ddjax.types import Device, Learner, Problem
 
 

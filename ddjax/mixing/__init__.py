@@ -24,9 +24,11 @@ from ddjax.mixing import (
     tree,
     trimmed_mean,
 )
-from ddjax.mixing.byzantine import ATTACKS, AttackEntry
+from ddjax.mixing.average import row_average
+from ddjax.mixing.byzantine import ATTACKS, AttackEntry, HonestStatistics, with_byzantine
 from ddjax.mixing.checks import check_mixing
-from ddjax.mixing.compression import COMPRESSORS, Compressor
+from ddjax.mixing.compression import COMPRESSORS, Compressor, declare_contractive, declare_unbiased
+from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 
 __all__ = [
@@ -35,6 +37,7 @@ __all__ = [
     "MIXERS",
     "AttackEntry",
     "Compressor",
+    "HonestStatistics",
     "MixerEntry",
     "adaptive",
     "average",
@@ -42,6 +45,8 @@ __all__ = [
     "check_mixing",
     "choco",
     "clipped_gossip",
+    "declare_contractive",
+    "declare_unbiased",
     "delayed",
     "encoded",
     "geometric_median",
@@ -49,9 +54,12 @@ __all__ = [
     "krum",
     "low_rank",
     "median",
+    "mixer_from_rule",
     "per_layer",
     "push_sum",
+    "row_average",
     "server",
     "tree",
     "trimmed_mean",
+    "with_byzantine",
 ]

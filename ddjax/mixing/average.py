@@ -3,7 +3,6 @@
 import jax
 
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
-from ddjax.mixing.layers import PlainMean
 from ddjax.mixing.registry import MIXERS, ON_GRAPH, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.types import Mixer, MixerState, PyTree
@@ -22,7 +21,7 @@ def weighted_average() -> Mixer:
     def mix(key: jax.Array, x: PyTree, state: MixerState, network: NetworkRound):
         return network.received.product(x), state, one_message_per_link(network)
 
-    return uncompressed_mixer(PlainMean(mix), name="average", traits={"linear"})
+    return uncompressed_mixer(mix, name="average", traits={"linear"}, plain_mean=mix)
 
 
 def row_average() -> Mixer:

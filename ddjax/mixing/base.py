@@ -11,9 +11,9 @@ import jax.numpy as jnp
 from ddjax.backend import sharding
 from ddjax.backend.precision import with_full_precision
 from ddjax.errors import InputError
-from ddjax.mixing.compression import Compressor, get_variance
+from ddjax.mixing.compression import Compressor
 from ddjax.mixing.layers import declare_layer
-from ddjax.mixing.per_layer import get_view, list_layer_shapes
+from ddjax.mixing.per_layer import list_layer_shapes
 from ddjax.networks import NetworkRound
 from ddjax.stacked import fill_missing, flatten_stacked, stacked_bytes, unflatten_stacked, without_statistics
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
@@ -65,14 +65,14 @@ def compressed_bytes(compressor: Compressor | None, x: PyTree) -> int:
 
 def compute_variance(compressor: Compressor, x: PyTree) -> float | None:
     """Return `ω` of an unbiased compressor for the values `x` `[N, …]`; `None` for any other compressor."""
-    if not (variance := get_variance(compressor)):
+    if not (variance := compressor.variance):
         return None
     return max(variance(math.prod(shape)) for shape in list_compressed_shapes(compressor, x))
 
 
 def list_compressed_shapes(compressor: Compressor, x: PyTree) -> list[tuple[int, ...]]:
     """Return the shapes of the arrays that a compressor gets from one device, given the values `x` of all devices."""
-    view = get_view(compressor)
+    view = compressor.view
     return list_layer_shapes(view, without_statistics(x)) if view else [payload_shape(x)]
 
 
@@ -102,7 +102,7 @@ def compress_messages(compressor: Compressor, key: jax.Array, x: PyTree, *, shar
     compress_all = jax.vmap(with_full_precision(compressor.compress))
 
     def compress(_: tuple, keys: jax.Array, lossy: PyTree) -> PyTree:
-        if get_view(compressor):
+        if compressor.view:
             return _compress_layers(compress_all, list_compressed_shapes(compressor, lossy), keys, lossy)
         if len(leaves) == 1:
             return jax.tree.map(partial(compress_all, keys), lossy)

@@ -6,11 +6,10 @@ write a function that returns a `Compressor`, and add an entry to `COMPRESSORS`.
 algorithms follow from `declare_contractive` and `declare_unbiased`.
 """
 
-import dataclasses
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,11 +18,11 @@ from ddjax.backend import sharding
 from ddjax.backend.derivatives import round_straight_through
 from ddjax.backend.precision import round_to_dtype
 from ddjax.errors import InputError
-from ddjax.mixing.declared import DeclaredFunction
 from ddjax.registry import Argument, Entry, Registry, TitledEntry, integer_in_range
 from ddjax.types import working_dtype
 
 COMPRESSORS: Registry[Entry] = Registry("compressor")
+View = Literal["vectors", "arrays", "matrices"]
 
 
 class Compressor(NamedTuple):
@@ -34,64 +33,26 @@ class Compressor(NamedTuple):
         decisions, `[P]` for flattened parameters. With `per_layer`, `x` is one array of the parameters.
       message_bytes: `(shape) → int`, size of the message in bytes. The function raises `InputError` if a message of
         this shape cannot be compressed.
+      view: the form in which `compress` gets each array of a message (see `per_layer`); `None` for a whole message.
+      is_entrywise: whether it rounds each entry on its own, given the range of the message.
+      is_for_classes: whether it takes the last axis for classes.
+      shrinks: whether it is a biased contraction (see `declare_contractive`).
+      is_low_rank: whether it keeps the leading directions of a matrix.
+      variance: `(P) → ω` if it is unbiased (see `declare_unbiased`); otherwise `None`.
+      contracts: `(P) → bool`, whether an unbiased compressor suits error feedback.
+      unchecked: the compressor as it was before `require_contraction`.
     """
 
     compress: Callable[[jax.Array, jax.Array], jax.Array]
     message_bytes: Callable[[tuple[int, ...]], int]
-
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class _Declared(DeclaredFunction):
-    """A function `compress` with all that is declared about it; `declare_unbiased` explains two of the attributes.
-
-    Attributes:
-      is_entrywise: whether it rounds each entry on its own, given the range of the message.
-      is_for_classes: whether it takes the last axis for classes.
-      shrinks: whether it is a biased contraction.
-      is_low_rank: whether it keeps the leading directions of a matrix.
-      unchecked: the compressor as it was before `require_contraction`.
-    """
-
+    view: View | None = None
     is_entrywise: bool = False
     is_for_classes: bool = False
     shrinks: bool = False
     is_low_rank: bool = False
     variance: Callable[[int], float] | None = None
-    contracts: Callable[[int], bool] | None = None
-    unchecked: Compressor | None = None
-
-
-_Entrywise = functools.partial(_Declared, is_entrywise=True)
-_ForClasses = functools.partial(_Declared, is_for_classes=True)
-
-
-# These two types declare nothing, but the names of stored runs depend on them.
-class _Contractive(Compressor):
-    pass
-
-
-class _Unbiased(Compressor):
-    def variance(self, size: int) -> float:
-        return read_declarations(self).variance(size)
-
-    def contracts(self, size: int) -> bool:
-        return read_declarations(self).contracts(size)
-
-
-def read_declarations(compressor: Compressor) -> Any:
-    """Return what a compressor declares. Its function `compress` carries that, so that every copy has it."""
-    return compressor.compress if isinstance(compressor.compress, _Declared) else _Declared(compressor.compress)
-
-
-def list_hashed_declarations(value: Any) -> dict[str, Any]:
-    """Return the declarations that belong to the identity of a compressor; any other value has none."""
-    names = ("variance", "contracts", "unchecked") if isinstance(value, _Unbiased) else ()
-    declared = {name: getattr(read_declarations(value), name) for name in names}
-    return {name: item for name, item in declared.items() if item}
-
-
-def _declare(compressor: Compressor, **changes: Any) -> _Declared:
-    return dataclasses.replace(read_declarations(compressor), **changes)
+    contracts: Callable[[int], bool] = lambda size: True
+    unchecked: "Compressor | None" = None
 
 
 def declare_unbiased(
@@ -105,8 +66,7 @@ def declare_unbiased(
       contracts: `(P) → bool`, whether the error of a typical message is smaller than the message; `ω < 1` suffices.
         If it is false, algorithms with error feedback refuse the compressor.
     """
-    compress = _declare(compressor, variance=variance, contracts=contracts, shrinks=False, unchecked=None)
-    return _Unbiased(compress, compressor.message_bytes)
+    return compressor._replace(variance=variance, contracts=contracts, shrinks=False, unchecked=None)
 
 
 def declare_contractive(compressor: Compressor, *, low_rank: bool = False) -> Compressor:
@@ -114,27 +74,13 @@ def declare_contractive(compressor: Compressor, *, low_rank: bool = False) -> Co
 
     `low_rank` says that it keeps the leading directions of each matrix, so that short runs of CHOCO get a larger step.
     """
-    compress = _declare(compressor, shrinks=True, is_low_rank=low_rank, variance=None, unchecked=None)
-    return _Contractive(compress, compressor.message_bytes)
-
-
-def replace_compress(compressor: Compressor, compress: Callable) -> Compressor:
-    """Give a compressor another function `compress`, for which its declarations of bias and rank hold, too."""
-    new = read_declarations(Compressor(compress, compressor.message_bytes))
-    kinds = {"is_entrywise": new.is_entrywise, "is_for_classes": new.is_for_classes}
-    return compressor._replace(compress=_declare(compressor, function=new.function, unchecked=None, **kinds))
-
-
-def shrinks_messages(compressor: Compressor) -> bool:
-    """Return whether a compressor is declared as a biased contraction."""
-    return read_declarations(compressor).shrinks
+    return compressor._replace(shrinks=True, is_low_rank=low_rank, variance=None, unchecked=None)
 
 
 def require_contraction(compressor: Compressor | None) -> Any:
     """Return a compressor for error feedback, whose `message_bytes` refuses a size at which it is not contractive."""
-    if not (compressor and get_variance(compressor)):
+    if not (compressor and compressor.variance):
         return compressor
-    compressor = _Unbiased(*compressor)
 
     def message_bytes(shape: tuple[int, ...]) -> int:
         count = compressor.message_bytes(shape)
@@ -145,27 +91,12 @@ def require_contraction(compressor: Compressor | None) -> Any:
             )
         return count
 
-    return _Unbiased(_declare(compressor, unchecked=compressor), message_bytes)
+    return compressor._replace(message_bytes=message_bytes, unchecked=compressor)
 
 
 def waive_contraction(compressor: Compressor) -> Compressor:
     """Undo `require_contraction`, for a mixer that turns out to need no error feedback."""
-    return read_declarations(compressor).unchecked or compressor
-
-
-def get_variance(compressor: Compressor) -> Any:
-    """Return the function `variance` of `declare_unbiased`; `None` if the compressor is not declared as unbiased."""
-    return read_declarations(compressor).variance
-
-
-def is_entrywise(compressor: Compressor) -> bool:
-    """Return whether a compressor rounds each entry on its own, given the range of the message."""
-    return read_declarations(compressor).is_entrywise
-
-
-def is_for_classes(compressor: Compressor) -> bool:
-    """Return whether a compressor takes the last axis of a message for classes."""
-    return read_declarations(compressor).is_for_classes
+    return compressor.unchecked or compressor
 
 
 def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
@@ -174,21 +105,25 @@ def restrict_to_classes(compressor: Compressor, classes: int) -> Compressor:
     def choose(shape: tuple[int, ...]) -> Compressor:
         return compressor if len(shape) > 1 and shape[-1] == classes else identity()
 
-    compress = _ForClasses(lambda key, x: choose(x.shape).compress(key, x))
-    return Compressor(compress, lambda shape: choose(shape).message_bytes(shape))
+    return Compressor(
+        lambda key, x: choose(x.shape).compress(key, x),
+        lambda shape: choose(shape).message_bytes(shape),
+        is_for_classes=True,
+    )
 
 
 def apply_per_position(compressor: Compressor, width: int) -> Compressor:
     """Let a compressor for classes treat each position on its own, in rows of positions with `width` classes each."""
-    if not (width and is_for_classes(compressor)):
+    if not (width and compressor.is_for_classes):
         return compressor
 
     def split(shape: tuple[int, ...]) -> tuple[int, ...]:
         return shape if shape[-1] % width else (*shape[:-1], shape[-1] // width, width)
 
-    compress = _ForClasses(lambda key, x: compressor.compress(key, x.reshape(split(x.shape))).reshape(x.shape))
-    return replace_compress(compressor, compress)._replace(
-        message_bytes=lambda shape: compressor.message_bytes(split(shape))
+    return compressor._replace(
+        compress=lambda key, x: compressor.compress(key, x.reshape(split(x.shape))).reshape(x.shape),
+        message_bytes=lambda shape: compressor.message_bytes(split(shape)),
+        unchecked=None,
     )
 
 
@@ -199,7 +134,7 @@ def number_bytes() -> int:
 
 def identity() -> Compressor:
     """Leave the message unchanged."""
-    return Compressor(_Entrywise(lambda key, x: x), lambda shape: number_bytes() * math.prod(shape))
+    return Compressor(lambda key, x: x, lambda shape: number_bytes() * math.prod(shape), is_entrywise=True)
 
 
 def float16() -> Compressor:
@@ -208,7 +143,7 @@ def float16() -> Compressor:
     def compress(key: jax.Array, x: jax.Array) -> jax.Array:
         return round_to_dtype(jnp.clip(x, -65504, 65504), jnp.float16).astype(x.dtype)
 
-    return Compressor(_Entrywise(compress), lambda shape: 2 * math.prod(shape))
+    return Compressor(compress, lambda shape: 2 * math.prod(shape), is_entrywise=True)
 
 
 def uint8() -> Compressor:
@@ -223,7 +158,7 @@ def uint8() -> Compressor:
         step = jnp.maximum((high - low) / 255, jnp.finfo(x.dtype).tiny)
         return low + jnp.round((x - low) / step) * step
 
-    return Compressor(_Entrywise(compress), lambda shape: math.prod(shape) + 2 * number_bytes())
+    return Compressor(compress, lambda shape: math.prod(shape) + 2 * number_bytes(), is_entrywise=True)
 
 
 def round_to_bits(bits: int) -> Compressor:
@@ -237,7 +172,7 @@ def round_to_bits(bits: int) -> Compressor:
         return low + jnp.minimum(level, top) * step
 
     rounding = Compressor(
-        _Entrywise(compress), lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes()
+        compress, lambda shape: math.ceil(math.prod(shape) * bits / 8) + 2 * number_bytes(), is_entrywise=True
     )
     # The errors span two steps. From 2 bits on, the message spans at least three, so the errors shrink.
     return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2, lambda size: bits > 1)
@@ -262,7 +197,7 @@ def top_classes(k: int) -> Compressor:
         # The remaining mass is sent too, because an estimate may lie outside the simplex.
         return math.prod(shape[:-1]) * (k * (number_bytes() + _index_bytes(shape[-1])) + number_bytes())
 
-    return Compressor(_ForClasses(compress), message_bytes)
+    return Compressor(compress, message_bytes, is_for_classes=True)
 
 
 def top_k(part: float) -> Compressor:
@@ -415,8 +350,7 @@ def _pass_derivatives(build: Callable[[], Compressor]) -> Callable[[], Compresso
     @functools.wraps(build)
     def build_straight_through() -> Compressor:
         fine = build()
-        compress = _Entrywise(lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
-        return fine._replace(compress=compress)
+        return fine._replace(compress=lambda key, x: round_straight_through(lambda x: fine.compress(key, x), x))
 
     return build_straight_through
 

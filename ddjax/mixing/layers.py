@@ -5,19 +5,14 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from ddjax.mixing.compression import Compressor
-from ddjax.mixing.declared import DeclaredFunction
 from ddjax.types import Mixer
 
 Role = Literal["compression", "attack", "delay", "precision"]
 
 
-class PlainMean(DeclaredFunction):
-    """A function `Mixer.mix` that only averages what the neighbours send, or what a server receives."""
-
-
 @dataclasses.dataclass(frozen=True, eq=False)
-class Layer(DeclaredFunction):
-    """The function `mix` of the mixer that `wrap(inner, *arguments)` has `built`; `role` says what it adds."""
+class Layer:
+    """The origin of the mixer that `wrap(inner, *arguments)` has `built`; `role` says what it adds."""
 
     built: Mixer
     role: Role
@@ -28,18 +23,18 @@ class Layer(DeclaredFunction):
     @property
     def mixer(self) -> Mixer:
         """The result of `wrap`."""
-        return self.built._replace(mix=self)
+        return self.built._replace(layer=self)
 
 
 def declare_layer(mixer: Mixer, role: Role, wrap: Callable[..., Mixer], inner: Mixer, *arguments: Any) -> Mixer:
-    """Return the mixer with a `Layer` as its function `mix`."""
-    return Layer(mixer.mix, mixer, role, wrap, inner, arguments).mixer
+    """Return the mixer with the record of how it wraps `inner`."""
+    return Layer(mixer, role, wrap, inner, arguments).mixer
 
 
 def list_layers(mixer: Mixer) -> list[Layer]:
     """Return the layers of a mixer, the outermost first; it has none if a user has replaced one of its functions."""
-    layer = mixer.mix
-    if not isinstance(layer, Layer) or any(map(callable, _list_changes(mixer, layer).values())):
+    layer = mixer.layer
+    if not layer or any(map(callable, _list_changes(mixer, layer).values())):
         return []
     return [layer, *list_layers(layer.inner)]
 
@@ -77,4 +72,4 @@ def is_plain_mean(mixer: Mixer) -> bool:
     """Return whether a mixer computes a plain mean of messages that are not late, whatever else its layers do."""
     layers = list_layers(mixer)
     innermost = layers[-1].inner if layers else mixer
-    return isinstance(innermost.mix, PlainMean) and not find_layer(mixer, "delay")
+    return innermost.mix is innermost.plain_mean and not find_layer(mixer, "delay")

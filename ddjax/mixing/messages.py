@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.mixing.base import compress_messages, compressed_bytes, payload_shape
-from ddjax.mixing.compression import Compressor, is_entrywise, is_for_classes
+from ddjax.mixing.compression import Compressor
 from ddjax.mixing.predictions import ANSWER_BITS
 from ddjax.stacked import add, fill_missing, select_floats, stacked_bytes, subtract, without_statistics
 from ddjax.types import Mixer, PyTree, Traffic, working_dtype
@@ -181,11 +181,11 @@ def _list_lossy_kinds(x: PyTree, is_model: IsModel, has_rows: bool) -> list[PyTr
 
 def _has_compressed(compressor: Compressor | None, savings: list[Any]) -> bool:
     """Return whether any array was compressed; a compressor for classes leaves arrays of other widths as they are."""
-    return any(map(np.any, savings)) if compressor and is_for_classes(compressor) else bool(savings)
+    return any(map(np.any, savings)) if compressor and compressor.is_for_classes else bool(savings)
 
 
 def _works_by_row(compressor: Compressor) -> bool:
-    return is_entrywise(compressor) or is_for_classes(compressor)
+    return compressor.is_entrywise or compressor.is_for_classes
 
 
 def _tabulate_rows(compressor: Compressor | None, x: Any) -> np.ndarray:

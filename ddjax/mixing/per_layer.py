@@ -1,36 +1,21 @@
 """Compression of each array of a model on its own."""
 
-import dataclasses
 import math
 import re
-from collections.abc import Callable
-from typing import Literal, get_args
+from typing import get_args
 
 import jax
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.mixing.compression import COMPRESSORS, Compressor, replace_compress
-from ddjax.mixing.declared import strip_declaration
+from ddjax.mixing.compression import COMPRESSORS, Compressor, View
 from ddjax.registry import Argument, TitledEntry
 from ddjax.types import PyTree
 
 Shape = tuple[int, ...]
-View = Literal["vectors", "arrays", "matrices"]
 _OUTPUTS_FIRST = re.compile(r"(^|\.)weight(_[a-z]+)?(\.|$)")  # the names of kernels in PyTorch and Equinox
 _INTO_HEADS = re.compile(
     r"(^|\.)(query|key|value)\.kernel(\.|$)"
 )  # Flax's attention: [features, heads, size of a head]
-
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class _PerLayer:
-    """A function `compress` that gets the arrays of a message one at a time, in the form that `view` names."""
-
-    compress: Callable[[jax.Array, jax.Array], jax.Array]
-    view: View
-
-    def __call__(self, key: jax.Array, x: jax.Array) -> jax.Array:
-        return self.compress(key, x)
 
 
 def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
@@ -59,28 +44,19 @@ def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
         raise unknown_name_error("view", view, get_args(View))
     if not isinstance(compressor, Compressor):
         raise InputError(f"per_layer takes a Compressor, got a {type(compressor).__name__}")
-    if get_view(compressor):
+    if compressor.view:
         return compressor
-    return replace_compress(compressor, _PerLayer(compressor.compress, view))
-
-
-def get_view(compressor: Compressor) -> View | None:
-    """Return the `view` of `per_layer`; `None` for a compressor that gets a whole message."""
-    function = strip_declaration(compressor.compress)
-    return function.view if isinstance(function, _PerLayer) else None
+    return compressor._replace(view=view, is_entrywise=False, is_for_classes=False, unchecked=None)
 
 
 def sees_shapes(compressor: Compressor) -> bool:
     """Return whether a compressor gets each array with its axes, as it must to exploit a low rank."""
-    return get_view(compressor) in ("arrays", "matrices")
+    return compressor.view in ("arrays", "matrices")
 
 
 def unwrap_layers(compressor: Compressor) -> Compressor:
     """Undo the default view of `per_layer`, which does nothing to a message that is a single array."""
-    function = strip_declaration(compressor.compress)
-    if isinstance(function, _PerLayer) and function.view == "vectors":
-        return replace_compress(compressor, function.compress)
-    return compressor
+    return compressor._replace(view=None) if compressor.view == "vectors" else compressor
 
 
 def matrix_shape(name: str, shape: Shape) -> Shape:

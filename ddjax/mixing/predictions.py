@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.mixing.base import compress_messages, compressed_bytes
-from ddjax.mixing.compression import Compressor, get_variance, is_entrywise, round_to_bits, waive_contraction
+from ddjax.mixing.compression import Compressor, round_to_bits, waive_contraction
 from ddjax.mixing.encoded import encoded
 from ddjax.mixing.layers import Layer, find_compressor, replace_layer
 from ddjax.networks import NetworkRound
@@ -36,10 +36,10 @@ def adapt_compression(mixer: Mixer, *, keeps_mean: bool, bounds: tuple[float, fl
 
     def adapt(layer: Layer) -> Mixer:
         (compressor,) = layer.arguments
-        variance = get_variance(compressor)
+        variance = compressor.variance
         if variance and not variance(2):  # it is lossless
             return layer.mixer
-        if not variance and is_entrywise(compressor):  # `uint8` and `float16` are too fine to need a change
+        if not variance and compressor.is_entrywise:  # `uint8` and `float16` are too fine to need a change
             return layer.mixer
         if "relayed" in layer.inner.traits:  # its messages are sums, which have other bounds
             if keeps_mean or not variance:
@@ -59,7 +59,7 @@ def adapt_compression(mixer: Mixer, *, keeps_mean: bool, bounds: tuple[float, fl
 def find_unbiased_compressor(mixer: Mixer) -> Compressor | None:
     """Return the compressor that `adapt_compression` would treat as unbiased, if the mixer has one."""
     compressor = find_compressor(mixer)
-    return compressor if compressor and get_variance(compressor) else None
+    return compressor if compressor and compressor.variance else None
 
 
 def measure_relative_error(compressor: Compressor, shape: tuple[int, ...]) -> jax.Array:
@@ -146,7 +146,7 @@ def _average_at_server(inner: Mixer, compressor: Compressor, bounds: tuple[float
 
 def choose_answer_compressor(compressor: Compressor, size: int) -> Compressor:
     """Return the more precise of an unbiased compressor and `bits:8`, for a message of `size` numbers."""
-    return min(compressor, round_to_bits(ANSWER_BITS), key=lambda candidate: get_variance(candidate)(size))
+    return min(compressor, round_to_bits(ANSWER_BITS), key=lambda candidate: candidate.variance(size))
 
 
 def _mix_with_damping(inner: Mixer, compressor: Compressor, bounds: tuple[float, float]) -> Mixer:

@@ -13,7 +13,7 @@ from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.inboxes import apply_rule
-from ddjax.mixing.layers import PlainMean, declare_layer
+from ddjax.mixing.layers import declare_layer
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.stacked import add, expand_like, flatten_stacked, select_devices, subtract, unflatten_stacked
@@ -81,7 +81,7 @@ def server(compressor: Compressor | None = None) -> Mixer:
     traits = {"central", "compressed"} if compressor else {"central"}
     mixer = Mixer(init, mix, message_bytes, name="server", weights="links", traits=traits)
     if not compressor:
-        return mixer._replace(mix=PlainMean(mix))
+        return mixer._replace(plain_mean=mix)
     return declare_layer(mixer, "compression", lambda _, codec: server(codec), server(), compressor)
 
 

@@ -10,7 +10,7 @@ from ddjax.models.dense import Dense
 from ddjax.models.layers import require_numeric, token_ids
 from ddjax.models.parameters import by_name, from_names
 from ddjax.models.registry import ACTIVATIONS, ADAPTERS, MODELS, Activation, ModelEntry
-from ddjax.models.views import view_range
+from ddjax.models.views import FeatureView
 
 __all__ = [
     "ACTIVATIONS",
@@ -19,6 +19,7 @@ __all__ = [
     "MODELS",
     "Activation",
     "Dense",
+    "FeatureView",
     "ModelEntry",
     "build_model",
     "by_name",
@@ -32,5 +33,4 @@ __all__ = [
     "resnet",
     "text",
     "token_ids",
-    "view_range",
 ]

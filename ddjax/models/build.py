@@ -24,9 +24,9 @@ from ddjax.models.packing import Interface
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.source import make_module
-from ddjax.models.views import OnView, view_range, view_shape
-from ddjax.phrases import format_count
+from ddjax.models.views import WHOLE_INPUT, FeatureView, OnView
 from ddjax.registry import partition_spec
+from ddjax.text.phrases import format_count
 
 CONVOLUTIONS: dict[str, Callable] = {
     "kernels": kernels.conv_general_dilated,
@@ -92,7 +92,7 @@ def build_model(
     activation: str = "gelu",
     convolution: str = "",
     tokens: bool = False,
-    view: tuple[int, ...] = (0, 1),
+    view: tuple[int, int] = (0, 1),
     adapters: str = "",
     next_token: bool = False,
 ) -> Callable[[nnx.Rngs], nnx.Module]:
@@ -125,7 +125,9 @@ def build_model(
       >>> jax.eval_shape(lambda x: make(nnx.Rngs(0))(x), jax.numpy.zeros((5, 28, 28))).shape
       (5, 10)
     """
-    return build_constructor(name, input_shape, outputs, activation, convolution, tokens, view, adapters, next_token)
+    return build_constructor(
+        name, input_shape, outputs, activation, convolution, tokens, FeatureView(*view), adapters, next_token
+    )
 
 
 def build_constructor(
@@ -135,7 +137,7 @@ def build_constructor(
     activation: str = "gelu",
     convolution: str = "",
     tokens: bool = False,
-    view: tuple[int, ...] = (0, 1),
+    view: FeatureView = WHOLE_INPUT,
     adapters: str = "",
     next_token: bool = False,
     interface: Interface | None = None,
@@ -153,8 +155,8 @@ def build_constructor(
         raise unknown_name_error("convolution", convolution, CONVOLUTIONS)
 
     make, full_shape = entry.build, input_shape
-    if view != (0, 1):
-        input_shape = view_shape(full_shape, *view)
+    if not view.is_whole:
+        input_shape = view.cut_shape(full_shape)
     if next_token:
         if entry.causal is None:
             supported = [candidate.name for candidate in MODELS.entries() if candidate.causal]
@@ -185,7 +187,7 @@ def build_constructor(
         def model(rngs: nnx.Rngs) -> nnx.Module:
             return make_module(make, layout, outputs, function, rngs, example)
 
-        module = model(rngs) if view == (0, 1) else OnView(model, *view_range(full_shape, *view), rngs)
+        module = model(rngs) if view.is_whole else OnView(model, *view.find_range(full_shape), rngs)
         for _, layer in nnx.iter_modules(module):
             if isinstance(layer, nnx.Conv | TorchModule):
                 layer.conv_general_dilated = convolve

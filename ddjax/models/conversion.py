@@ -10,7 +10,7 @@ from ddjax.models.pytorch import Network
 from ddjax.models.pytorch.state import torch_state
 from ddjax.models.registry import ADAPTERS
 from ddjax.models.source import Source, candidate_layouts, channel_arguments
-from ddjax.phrases import install_hint
+from ddjax.text.phrases import install_hint
 from ddjax.types import working_dtype
 
 

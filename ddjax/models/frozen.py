@@ -11,9 +11,9 @@ import jax
 import numpy as np
 from flax import nnx
 
-from ddjax.backend.fingerprints import Fingerprint, fingerprint_arrays
 from ddjax.backend.memo import count_constants
 from ddjax.errors import InputError
+from ddjax.hashing.fingerprints import Fingerprint, fingerprint_arrays
 from ddjax.types import PyTree
 
 Path = tuple[Any, ...]

@@ -15,7 +15,7 @@ from ddjax.backend.muting import mute
 from ddjax.errors import InputError
 from ddjax.models.hub_files import ModelFiles, Origin, find_origin
 from ddjax.models.sentence_options import TRANSFORMER_FILE, read_pooling, read_text_options
-from ddjax.phrases import install_hint
+from ddjax.text.phrases import install_hint
 
 # What a model takes, by the name of its first argument.
 _KINDS = {"input_ids": "texts", "pixel_values": "images", "input_features": "sounds", "input_values": "sounds"}

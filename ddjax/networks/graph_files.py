@@ -19,7 +19,7 @@ from ddjax.networks.edge_tables import drop_further_columns, has_edge_header
 from ddjax.networks.matrix_files import HEADER, is_dense_matrix, parse_labelled_matrix, read_matrices
 from ddjax.networks.numbering import add_note
 from ddjax.networks.weights import has_one_way_links
-from ddjax.text_files import read_text
+from ddjax.text.files import read_text
 
 _MOST_BYTES = 250 * 10**6
 _MOST_NODES = 10**6  # that a header may announce

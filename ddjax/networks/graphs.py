@@ -9,8 +9,8 @@ import random
 
 import networkx as nx
 
+from ddjax.backend.limits import check_links
 from ddjax.errors import InputError
-from ddjax.limits import check_links
 from ddjax.networks.graph_files import read_edge_list, read_graph
 from ddjax.networks.numbering import add_note
 

@@ -8,7 +8,7 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.errors import InputError, missing_file_error
-from ddjax.text_files import check_not_special_file, read_text
+from ddjax.text.files import check_not_special_file, read_text
 
 HEADER = re.compile(r"""[\s,;"]*[^\W\d]""")  # a line of column names
 

@@ -10,7 +10,7 @@ from typing import Any
 import networkx as nx
 
 from ddjax.errors import InputError
-from ddjax.ordering import sort_names
+from ddjax.text.ordering import sort_names
 
 
 def add_note(graph: nx.Graph, note: str) -> None:

@@ -15,9 +15,9 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.backend.exclusive import run_exclusively
+from ddjax.backend.limits import MOST_DEVICES, check_count, check_links
 from ddjax.backend.memo import Identity, compute_once
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.limits import MOST_DEVICES, check_count, check_links
 from ddjax.networks import spectrum
 from ddjax.networks.base_graph import base_graph
 from ddjax.networks.changing import Cycle, ErdosRenyi, Relabeled

@@ -7,14 +7,14 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.figures.figure_style import AXES
-from ddjax.experiments.figures.network_figure import read_devices
-from ddjax.experiments.figures.panels import Line, Panel
-from ddjax.experiments.formatting.scores import is_percentage
+from ddjax.figures.figure_style import AXES
+from ddjax.figures.network_figure import read_devices
+from ddjax.figures.panels import Line, Panel
 from ddjax.learning import TASKS
 from ddjax.reports.curves import Curves
 from ddjax.reports.read import ResultTable, read_example_counts
 from ddjax.reports.tracing import name_line
+from ddjax.simulation.summaries import is_percentage
 
 # Minimum size of a local test set; with fewer examples, no difference exceeds two standard errors.
 _MIN_TEST_EXAMPLES = 5

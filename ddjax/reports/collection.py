@@ -12,14 +12,10 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.figures.figure_style import Figure
-from ddjax.experiments.figures.line_figure import draw_figure, draw_into, draw_panel, figure_bytes, parse_width
-from ddjax.experiments.figures.looks import Look
-from ddjax.experiments.figures.panels import Panel, check_spread
-from ddjax.experiments.options.titles import value_title
-from ddjax.experiments.storage.files import find_newest, write_atomically
-from ddjax.experiments.storage.mirror import Mirror, open_mirror
-from ddjax.phrases import format_count
+from ddjax.figures.figure_style import Figure
+from ddjax.figures.line_figure import draw_figure, draw_into, draw_panel, figure_bytes, parse_width
+from ddjax.figures.looks import Look
+from ddjax.figures.panels import Panel, check_spread
 from ddjax.reports.alone import compare_with_local
 from ddjax.reports.comparison import Comparison, compare_runs, split_names
 from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, summarize_seeds
@@ -41,7 +37,11 @@ from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table, build_tables
 from ddjax.reports.targets import LACKS_EVALUATIONS, lacks_evaluations
 from ddjax.reports.variables import MODEL, parse_where, promote_to_settings, select_runs, split_by_model
+from ddjax.settings.titles import value_title
+from ddjax.storage.files import find_newest, write_atomically
+from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.sweeps.tables import frame_to_csv
+from ddjax.text.phrases import format_count
 
 
 class Report:

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.formatting.scores import find_direction
-from ddjax.experiments.options.grids import FORMULAS, LABEL
-from ddjax.experiments.options.parameters import list_shipped_fields, setting_fields
-from ddjax.experiments.options.settings import Settings
 from ddjax.reports.sources import Source
+from ddjax.settings.grids import FORMULAS, LABEL
+from ddjax.settings.parameters import list_shipped_fields, setting_fields
+from ddjax.settings.settings import Settings
+from ddjax.simulation.summaries import find_direction
 
 _FLOATS = {name for name, field in list_shipped_fields(Settings).items() if field.kind in (float, object)}
 

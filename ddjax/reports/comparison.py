@@ -11,14 +11,7 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.figures.panels import check_spread, measure_spread
-from ddjax.experiments.formatting.scores import find_direction
-from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_immune, is_in_force
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.settings import Settings, select_fields
-from ddjax.experiments.options.titles import label_names_algorithm
-from ddjax.phrases import format_count
+from ddjax.figures.panels import check_spread, measure_spread
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, must_be_stated
 from ddjax.reports.labels import name_setting, setting_title, values_as_run
 from ddjax.reports.measures import report_measures
@@ -28,7 +21,14 @@ from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
 from ddjax.reports.targets import LACKS_EVALUATIONS, find_relapses, lacks_evaluations
 from ddjax.reports.variables import find_variable, split_model_column
+from ddjax.settings.conditions import ABSENT, PRIVACY, is_immune, is_in_force
+from ddjax.settings.grids import LABEL
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.settings import Settings, select_fields
+from ddjax.settings.titles import label_names_algorithm
+from ddjax.simulation.summaries import find_direction
 from ddjax.sweeps.statistics import confidence_interval
+from ddjax.text.phrases import format_count
 
 SPREADS = {
     "std": "mean ± standard deviation",

@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, is_immune
-from ddjax.experiments.options.device_counts import is_formula
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.settings import select_fields
-from ddjax.experiments.options.titles import algorithm_title, format_value, label_names_algorithm
 from ddjax.reports.labels import describe_absence, privacy_in_force
 from ddjax.reports.read import VERSION, ResultTable, find_rule_title, find_title
 from ddjax.reports.variables import MODEL
+from ddjax.settings.conditions import ABSENT, BINDING, PRIVACY, is_immune
+from ddjax.settings.device_counts import is_formula
+from ddjax.settings.grids import LABEL
+from ddjax.settings.settings import select_fields
+from ddjax.settings.titles import algorithm_title, format_value, label_names_algorithm
 
 # The flags with which a label begins, in this order and without their names.
 LEADING = ("algorithm", LABEL, "consensus", "topology", "models", MODEL, VERSION)

@@ -8,18 +8,18 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.figures.looks import Look, assign_looks, join_rule, separate_dashes
-from ddjax.experiments.figures.panels import measure_spread
-from ddjax.experiments.options.conditions import BINDING, escapes_condition
-from ddjax.experiments.options.device_counts import is_formula
-from ddjax.experiments.options.fields import builtin_fields
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.titles import format_value
+from ddjax.figures.looks import Look, assign_looks, join_rule, separate_dashes
+from ddjax.figures.panels import measure_spread
 from ddjax.reports.curve_labels import LEADING, label_curves, mark_missing_conditions
 from ddjax.reports.labels import short_title
 from ddjax.reports.read import NUMBERS, VERSION, ResultTable
 from ddjax.reports.variables import has_blank_value
+from ddjax.settings.conditions import BINDING, escapes_condition
+from ddjax.settings.device_counts import is_formula
+from ddjax.settings.fields import builtin_fields
+from ddjax.settings.grids import LABEL
+from ddjax.settings.settings import Settings
+from ddjax.settings.titles import format_value
 
 _FIELDS = builtin_fields(Settings)
 _EXECUTION = {name for name, field in _FIELDS.items() if field.section == "Execution"}

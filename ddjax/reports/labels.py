@@ -7,14 +7,14 @@ import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
-from ddjax.experiments.options.conditions import ABSENT, PRIVACY, is_in_force
-from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.titles import legend_title, value_title
 from ddjax.mixing import MIXERS
 from ddjax.reports.read import find_rule_title, find_title
 from ddjax.reports.variables import MODEL
+from ddjax.settings.conditions import ABSENT, PRIVACY, is_in_force
+from ddjax.settings.fields import FLAG_NAMES, builtin_fields
+from ddjax.settings.grids import LABEL
+from ddjax.settings.settings import Settings
+from ddjax.settings.titles import legend_title, value_title
 
 
 def privacy_in_force(runs: pd.DataFrame) -> list[str]:

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, AXES
-from ddjax.experiments.options.measurements import MEASUREMENTS, Measure
 from ddjax.learning import TASKS
+from ddjax.settings.measurements import MEASUREMENTS, Measure
+from ddjax.simulation.summaries import ADDITIONAL_METRICS, AXES
 
 
 def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] = ()) -> dict[str, Measure]:

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from ddjax.errors import InputError
-from ddjax.experiments.figures.figure_style import Figure, cm, default_style, escape_mathtext, ticker
-from ddjax.experiments.figures.layouts import graph_layout
-from ddjax.experiments.figures.line_figure import Drawing, figure_bytes, svg_element
-from ddjax.experiments.figures.network_figure import (
+from ddjax.figures.figure_style import Figure, cm, default_style, escape_mathtext, ticker
+from ddjax.figures.layouts import graph_layout
+from ddjax.figures.line_figure import Drawing, figure_bytes, svg_element
+from ddjax.figures.network_figure import (
     DRAWN_DEVICES,
     Links,
     assign_markers,
@@ -26,13 +26,13 @@ from ddjax.experiments.figures.network_figure import (
     legend_entries,
     read_devices,
 )
-from ddjax.experiments.figures.panels import Panel
-from ddjax.experiments.formatting.scores import format_score, is_percentage
-from ddjax.experiments.options.titles import legend_title
+from ddjax.figures.panels import Panel
 from ddjax.learning import TASKS
 from ddjax.networks import build_topology
 from ddjax.reports.curves import Curves
 from ddjax.reports.read import NUMBERS, ResultTable
+from ddjax.settings.titles import legend_title
+from ddjax.simulation.summaries import format_score, is_percentage
 
 _CURVES, _SIDE = 24, 1.48  # largest number of panels, and the side of a panel in inches
 

@@ -6,17 +6,17 @@ from typing import Any
 import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments.formatting.scores import find_direction
-from ddjax.experiments.options.conditions import ABSENT, BINDING, PRIVACY, TRAINING, escapes_condition, find_withheld
-from ddjax.experiments.options.distillation_weight import describe_weight_rule
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.titles import legend_title
-from ddjax.phrases import format_count, join_with_and
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_formula_flags
 from ddjax.reports.labels import name_setting, privacy_in_force, setting_title, short_title, values_as_run
 from ddjax.reports.measures import report_measures
 from ddjax.reports.read import NUMBERS, ResultTable, find_title, read_example_counts
 from ddjax.reports.variables import WHOLE_RUN
+from ddjax.settings.conditions import ABSENT, BINDING, PRIVACY, TRAINING, escapes_condition, find_withheld
+from ddjax.settings.distillation_weight import describe_weight_rule
+from ddjax.settings.settings import Settings
+from ddjax.settings.titles import legend_title
+from ddjax.simulation.summaries import find_direction
+from ddjax.text.phrases import format_count, join_with_and
 
 _MOST_DETAILED = 3  # of more differing settings, a caption has only the names
 _LONGEST_LISTING = 200  # characters; a setting whose values need more also has only its name

@@ -8,11 +8,9 @@ import numpy as np
 import pandas as pd
 
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.figures.network_figure import read_devices
-from ddjax.experiments.figures.panels import Panel, average_seeds, describe_spread
-from ddjax.experiments.options.fields import FLAG_NAMES
+from ddjax.figures.network_figure import read_devices
+from ddjax.figures.panels import Panel, average_seeds, describe_spread
 from ddjax.learning import TASKS
-from ddjax.phrases import format_count
 from ddjax.reports.curves import Curves
 from ddjax.reports.labels import describe_tick
 from ddjax.reports.measures import report_measures
@@ -22,6 +20,8 @@ from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.targets import trace_traffic_to_target
 from ddjax.reports.tracing import describe_setting_axis, name_line, trace_final_values, trace_progress
 from ddjax.reports.variables import has_blank_value
+from ddjax.settings.fields import FLAG_NAMES
+from ddjax.text.phrases import format_count
 
 _ABOUT_DIFFERENCES = ("worst_device_", "average_model_", "disagreement_")
 _SHARES = 41  # number of points of a curve over devices

@@ -9,10 +9,8 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.figures.line_figure import PaperFigure, draw_figure, draw_into
-from ddjax.experiments.figures.panels import check_spread
-from ddjax.experiments.options.fields import FLAG_NAMES, stored_name
-from ddjax.experiments.storage.mirror import download_folder
+from ddjax.figures.line_figure import PaperFigure, draw_figure, draw_into
+from ddjax.figures.panels import check_spread
 from ddjax.reports.curves import GAP, Curves, arrange_curves
 from ddjax.reports.labels import setting_title
 from ddjax.reports.notes import (
@@ -29,6 +27,8 @@ from ddjax.reports.study import Study
 from ddjax.reports.study_table import read_study
 from ddjax.reports.tracing import describe_setting_axis, trace_final_values, trace_progress
 from ddjax.reports.variables import MODEL, find_variable, parse_where, promote_to_settings, select_runs, split_by_model
+from ddjax.settings.fields import FLAG_NAMES, stored_name
+from ddjax.storage.mirror import download_folder
 from ddjax.sweeps.stored_plan import read_plan
 
 _SCALES = ("linear", "log")

@@ -3,11 +3,11 @@
 from typing import NamedTuple
 
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.figures.panels import TRAFFIC
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, is_percentage
+from ddjax.figures.panels import TRAFFIC
 from ddjax.reports.measures import report_measures
 from ddjax.reports.read import ResultTable
 from ddjax.reports.variables import split_model_column
+from ddjax.simulation.summaries import ADDITIONAL_METRICS, is_percentage
 
 HOST_TIME = "us_per_device_step"  # what users call the column `time` of the runs, since their `time` is simulated
 

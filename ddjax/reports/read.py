@@ -8,19 +8,19 @@ import numpy as np
 import pandas as pd
 
 from ddjax.algorithms.registry import CONSENSUS
+from ddjax.changes.trace_changes import TRACES, match_traces
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.scores import find_main_metrics, find_own_scores, metric_label
-from ddjax.experiments.options.conditions import PRIVACY, is_in_force
-from ddjax.experiments.options.grids import FORMULAS, LABEL, parse_formulas
-from ddjax.experiments.options.titles import algorithm_title
-from ddjax.experiments.storage.configs import read_config
-from ddjax.experiments.storage.trace_changes import TRACES, match_traces
 from ddjax.reports.columns import find_settings, format_setting, format_settings, read_numbers
 from ddjax.reports.default_rates import RATE, describe_unequal_rates
 from ddjax.reports.measures import report_measures
 from ddjax.reports.record import REMEDY, RunRecord, explain_read_errors
 from ddjax.reports.sources import Source, leave_out_interrupted, read_source
+from ddjax.settings.conditions import PRIVACY, is_in_force
+from ddjax.settings.grids import FORMULAS, LABEL, parse_formulas
+from ddjax.settings.titles import algorithm_title
 from ddjax.simulation.divergence import FACTOR
+from ddjax.simulation.summaries import find_main_metrics, find_own_scores, metric_label
+from ddjax.storage.configs import read_config
 from ddjax.studies.wording import Fit
 from ddjax.sweeps.statistics import total_traffic_bytes
 

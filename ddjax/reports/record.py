@@ -10,15 +10,15 @@ from typing import IO, Any, NamedTuple
 
 import pandas as pd
 
+from ddjax.changes.code_changes import list_recorded_digests
+from ddjax.changes.stored_code import list_present_code
+from ddjax.changes.trace_changes import TRACES
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import PLAN, WARNINGS
-from ddjax.experiments.migration.corrections import Job, describe_errors, examine_runs
-from ddjax.experiments.migration.names import rename_columns
-from ddjax.experiments.options.grids import FORMULAS, parse_formulas
-from ddjax.experiments.storage.code_changes import list_recorded_digests
-from ddjax.experiments.storage.files import find_newest, unescape_formula
-from ddjax.experiments.storage.trace_changes import TRACES
-from ddjax.sweeps.stored_code import list_present_code
+from ddjax.settings.grids import FORMULAS, parse_formulas
+from ddjax.storage.files import find_newest, unescape_formula
+from ddjax.storage.migration.corrections import Job, describe_errors, examine_runs
+from ddjax.storage.migration.names import rename_columns
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs
 
 REMEDY = "; to restore it, repeat the command of the sweep"

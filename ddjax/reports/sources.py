@@ -10,16 +10,6 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.migration.names import rename_columns
-from ddjax.experiments.migration.origins import ORIGIN
-from ddjax.experiments.options.fields import Role
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.configs import holds_run, holds_sweep
-from ddjax.experiments.storage.files import find_newest
-from ddjax.experiments.storage.mirror import Mirror, download_folder
-from ddjax.experiments.trained.run import TrainedRun
-from ddjax.phrases import format_count
 from ddjax.reports.record import (
     REMEDY,
     SweepRecord,
@@ -29,10 +19,20 @@ from ddjax.reports.record import (
     read_record,
     read_texts,
 )
+from ddjax.settings.fields import Role
+from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.settings import Settings
+from ddjax.storage.configs import holds_run, holds_sweep
+from ddjax.storage.files import find_newest
+from ddjax.storage.migration.names import rename_columns
+from ddjax.storage.migration.origins import ORIGIN
+from ddjax.storage.mirror import Mirror, download_folder
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import BUILTIN_LISTED
 from ddjax.sweeps.stored_plan import StoredPlan, read_plan
 from ddjax.sweeps.tables import Results, read_tables
+from ddjax.text.phrases import format_count
+from ddjax.trained.run import TrainedRun
 
 
 class Source(NamedTuple):

@@ -1,25 +1,20 @@
 """Tables and figures of a convergence study."""
 
-import contextlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.figures.figure_style import Figure
-from ddjax.experiments.figures.line_figure import draw_figure
-from ddjax.experiments.figures.panels import Line, Panel, average_seeds, describe_spread
-from ddjax.experiments.formatting.units import format_mean
-from ddjax.experiments.options.titles import label_title, legend_title
-from ddjax.experiments.storage.files import write_atomically
+from ddjax.figures.figure_style import Figure
+from ddjax.figures.line_figure import draw_figure
+from ddjax.figures.panels import Line, Panel, average_seeds, describe_spread
 from ddjax.reports.read import ResultTable
 from ddjax.reports.study_table import tabulate_study
 from ddjax.reports.tables import Table
-from ddjax.studies import page
+from ddjax.settings.titles import label_title, legend_title
 from ddjax.studies.curves import Curve
 from ddjax.studies.figures import choose_label_looks
 from ddjax.studies.fits import find_resolution, fit_power_law, list_final_values, suits_linear_axis
@@ -27,9 +22,9 @@ from ddjax.studies.runs import CONDITIONS, RunTable
 from ddjax.studies.settings import COSTS, StudySettings
 from ddjax.studies.wording import find_fit
 from ddjax.sweeps.statistics import confidence_interval
-from ddjax.sweeps.tables import frame_to_csv
+from ddjax.text.units import format_mean
 
-_ERRORS = {
+ERRORS = {
     "suboptimality": "suboptimality",
     "distance_to_optimum": "distance to the optimum",
     "gradient_norm_sq": "squared gradient norm",
@@ -66,10 +61,10 @@ class Study:
         for curve in curves:
             for number in range(len(curve.cells)):
                 columns = {
-                    name: curve.values[_name_quantity(name)][number] for name in ("objective", *_ERRORS, *[*COSTS][1:])
+                    name: curve.values[_name_quantity(name)][number] for name in ("objective", *ERRORS, *[*COSTS][1:])
                 }
                 tables.append(pd.DataFrame(next(rows) | {"round": curve.rounds} | columns))
-                floors += [{name: find_resolution(curve, _name_quantity(name)) for name in _ERRORS}] * len(curve.rounds)
+                floors += [{name: find_resolution(curve, _name_quantity(name)) for name in ERRORS}] * len(curve.rounds)
         self.runs = self._table.runs
         self.curves = pd.concat(tables, ignore_index=True)
         self._floors = pd.DataFrame(floors)
@@ -119,7 +114,7 @@ class Study:
                 last = rows[rows["round"] == rows["round"].max()]
                 spent = _format_cost(last[cost.replace("rounds", "round")], cost)
                 row = entries[label_title(label)] = {COSTS[cost]: "diverged" if last["objective"].hasnans else spent}
-                for name in _ERRORS:
+                for name in ERRORS:
                     if last[name].hasnans:
                         continue
                     mean, half = confidence_interval(last[name].to_numpy())
@@ -136,7 +131,7 @@ class Study:
         cost = self._check_cost(cost)
         goals = [COSTS[name] for name in COSTS if name != cost and name in {*self.runs.get("tuned_for", ())}]
         tuning = f", in runs that were tuned for {' or '.join(goals)} instead" if goals else ""
-        return f"{COSTS[cost]} to a {_ERRORS[self._settings.error]} of {target:g}{place}{tuning}"
+        return f"{COSTS[cost]} to a {ERRORS[self._settings.error]} of {target:g}{place}{tuning}"
 
     def latex(self, cost: str = "") -> str:
         """Return `table` as LaTeX, for the package booktabs. Without a target, each row is followed by its slopes."""
@@ -156,7 +151,7 @@ class Study:
         labels = self._table.label_rows(self.runs).iloc[firsts].map(label_title)
         slopes: dict[str, dict[str, str]] = {}
         for label, result in zip(labels, summary["curves"], strict=True):
-            for name in _ERRORS:
+            for name in ERRORS:
                 if fit := find_fit(result, _name_quantity(name)):
                     interval = result["slopes"][_name_quantity(name)][fit.scale] or {"high": math.nan}
                     text = format_mean(fit.slope, interval["high"] - fit.slope).replace("-", "−", fit.slope < 0)
@@ -169,7 +164,7 @@ class Study:
         cost = self._check_cost(cost)
         if self._settings.target_error:
             return f"{COSTS[cost]} to the target", self.runs[f"{cost}_to_target"].to_numpy(float)
-        return f"final {_ERRORS[self._error]}", list_final_values(self._curves, _name_quantity(self._error))
+        return f"final {ERRORS[self._error]}", list_final_values(self._curves, _name_quantity(self._error))
 
     def exponents(self, cost: str = "") -> pd.DataFrame:
         """Fit `y ∝ x^exponent` for each curve and each varied condition `x` (see `scaling_figure`).
@@ -241,7 +236,7 @@ class Study:
         cost = self._check_cost(cost)
         setting = self._find_first_varied([*CONDITIONS][:-1]) if panels is None else panels
         choices = {
-            "error": (error, _ERRORS),
+            "error": (error, ERRORS),
             "xscale": (xscale, ("linear", "log")),
             "panels": (setting, self._table.varied[1:]),
         }
@@ -269,9 +264,9 @@ class Study:
         if not lines:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
         spread = describe_spread("none", [len(curve.cells) for curve in self._curves], "bands", is_geometric=True)
-        caption = f"{_ERRORS[error].capitalize()} against {COSTS[cost]}. {spread}"
+        caption = f"{ERRORS[error].capitalize()} against {COSTS[cost]}. {spread}"
         target = self._settings.target_error if error == self._settings.error else 0
-        panel = Panel("", (COSTS[cost], _ERRORS[error]), [], caption, "y" if is_linear else "xy", target=target or None)
+        panel = Panel("", (COSTS[cost], ERRORS[error]), [], caption, "y" if is_linear else "xy", target=target or None)
         return draw_figure(
             [panel._replace(lines=drawn, title=legend_title(head)) for head, drawn in lines.items()], width
         )
@@ -322,23 +317,3 @@ def _name_quantity(column: str) -> str:
 def _format_cost(values: pd.Series, cost: str) -> str:
     mean, half = confidence_interval(values.to_numpy(float))
     return f"{mean:,.0f}" if cost != "seconds" and not half > 0 else format_mean(mean, half)
-
-
-def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], settings: StudySettings) -> None:
-    """Write the tables, the figures and the page of a study."""
-    study = Study(curves, settings, summary)
-    cost = settings.cost
-    figures = {}
-    write_atomically(folder / "runs.csv", frame_to_csv(study.runs))
-    exponents = study.exponents()
-    write_atomically(folder / "exponents.csv", frame_to_csv(exponents))
-    write_atomically(folder / "table.tex", study.latex())
-    for name in [study._error] if settings.target_error or cost == "rounds" else _ERRORS:
-        with contextlib.suppress(InputError):  # no run has this error
-            figures[f"{name}_vs_{cost}"] = study.figure(name)
-    result = cost if settings.target_error else study._error
-    figures |= {f"{result}_vs_{x}": study.scaling_figure(x) for x in exponents["against"].unique()}
-    images = page.write_figures(folder, figures)
-    if not settings.target_error:
-        images |= page.write_rate_figures(folder, curves, summary)
-    page.write_page(folder, summary, images, repr(study))

@@ -9,9 +9,9 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.experiments.storage.files import find_newest
 from ddjax.reports.read import ResultTable, list_levels
 from ddjax.reports.record import explain_read_errors, format_as_texts, read_texts
+from ddjax.storage.files import find_newest
 from ddjax.studies.settings import COSTS
 from ddjax.studies.wording import QUANTITIES, find_fit
 

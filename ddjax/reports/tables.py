@@ -9,11 +9,6 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
-from ddjax.experiments.formatting.units import format_mean
-from ddjax.experiments.options.conditions import PRIVACY
-from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.titles import legend_title
 from ddjax.models import MODELS
 from ddjax.registry import partition_spec
 from ddjax.reports.curves import Curves
@@ -22,6 +17,11 @@ from ddjax.reports.measures import report_measures
 from ddjax.reports.quantities import describe_column
 from ddjax.reports.read import ResultTable
 from ddjax.reports.targets import find_relapses
+from ddjax.settings.conditions import PRIVACY
+from ddjax.settings.fields import FLAG_NAMES, builtin_fields
+from ddjax.settings.settings import Settings
+from ddjax.settings.titles import legend_title
+from ddjax.text.units import format_mean
 
 _SPECIAL = {letter: f"\\{letter}" for letter in "_%&#${}"} | {
     "\\": r"\textbackslash{}",

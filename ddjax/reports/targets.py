@@ -3,13 +3,13 @@
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.figures.panels import Line, Panel
-from ddjax.experiments.options.titles import legend_title
+from ddjax.figures.panels import Line, Panel
 from ddjax.reports.curves import Curves, silent_curves
 from ddjax.reports.labels import setting_title
 from ddjax.reports.quantities import Quantity
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.tracing import describe_setting_axis, trace_final_values
+from ddjax.settings.titles import legend_title
 
 LACKS_EVALUATIONS = "The cost of reaching a target is unknown, because earlier evaluations were filtered out"
 

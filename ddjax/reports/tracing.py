@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
-from ddjax.experiments.options.conditions import PRIVACY
-from ddjax.experiments.options.titles import legend_title
+from ddjax.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
 from ddjax.reports.curves import GAP, Curves, summarize_by_round
 from ddjax.reports.labels import describe_absence, name_setting
 from ddjax.reports.notes import describe_end, name_runs
 from ddjax.reports.quantities import Quantity
 from ddjax.reports.read import ResultTable
+from ddjax.settings.conditions import PRIVACY
+from ddjax.settings.titles import legend_title
 from ddjax.studies.wording import ABOUT_FITS
 
 

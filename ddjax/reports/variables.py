@@ -10,11 +10,11 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.options.fields import FLAG_NAMES, builtin_fields, stored_name
-from ddjax.experiments.options.grids import LABEL, split_formulas
-from ddjax.experiments.options.settings import Settings
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.record import RunRecord
+from ddjax.settings.fields import FLAG_NAMES, builtin_fields, stored_name
+from ddjax.settings.grids import LABEL, split_formulas
+from ddjax.settings.settings import Settings
 
 MODEL = "model"  # the architecture of a group of devices, whereas the setting `models` names those of all groups
 WHOLE_RUN = "whole run"  # name of a column with the run from which `split_by_model` has taken a group

@@ -4,12 +4,13 @@ from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.simulation.metrics import Measures
 from ddjax.simulation.runner import Evaluation, Progress, iterate, run
-from ddjax.simulation.selection import SELECTIONS, SelectionRule, with_client_selection
+from ddjax.simulation.selection import SELECTIONS, Candidates, SelectionRule, with_client_selection
 from ddjax.simulation.simulation import Simulation, Snapshot
 
 __all__ = [
     "SELECTIONS",
     "Bytes",
+    "Candidates",
     "Checkpoints",
     "Evaluation",
     "Measures",

@@ -8,11 +8,11 @@ import jax.numpy as jnp
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.local import local
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.gradients import compute_gradients
 from ddjax.learning.optimizers import set_schedule_count
 from ddjax.registry import BoundSpec, NamedObject
+from ddjax.settings.settings import Settings
 from ddjax.stacked import replicate_tree, weighted_sum
 from ddjax.types import Algorithm, Device, DevicesState, Info, Problem, Traffic
 

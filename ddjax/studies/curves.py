@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import REGRESSION, infer_task
 from ddjax.networks import Topology
 from ddjax.schedules import build_schedule
+from ddjax.settings.settings import Settings
 from ddjax.studies.settings import has_one_model
 from ddjax.sweeps.plan import SweepRun
 from ddjax.theory import least_squares

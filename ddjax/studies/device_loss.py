@@ -14,7 +14,7 @@ from ddjax.backend.mistakes import explain_mistakes
 from ddjax.backend.precision import prefer_float64_hardware
 from ddjax.data import Dataset
 from ddjax.errors import InputError
-from ddjax.experiments.options.identity import identify
+from ddjax.hashing.identity import identify
 from ddjax.models import MODELS, ModelEntry
 from ddjax.registry import BoundSpec, NamedObject
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from ddjax.experiments.figures.line_figure import PaperFigure, draw_figure
-from ddjax.experiments.figures.looks import Look, choose_looks
-from ddjax.experiments.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
-from ddjax.experiments.options.titles import legend_title
+from ddjax.figures.line_figure import PaperFigure, draw_figure
+from ddjax.figures.looks import Look, choose_looks
+from ddjax.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
+from ddjax.settings.titles import legend_title
 from ddjax.studies.curves import Curve
 from ddjax.studies.fits import mask_rounding_noise
 from ddjax.studies.wording import ABOUT_FITS, QUANTITIES, find_fit, format_fit, group_by_x

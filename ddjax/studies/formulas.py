@@ -8,10 +8,10 @@ from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
-from ddjax.experiments.options.fields import ADDED_SECTION, Role
-from ddjax.experiments.options.parameters import replace_settings
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.mixing.base import compute_variance
+from ddjax.settings.fields import ADDED_SECTION, Role
+from ddjax.settings.parameters import replace_settings
 from ddjax.simulation import Simulation
 from ddjax.studies.measure import with_objective
 from ddjax.studies.objectives import solve_objective

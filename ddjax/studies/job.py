@@ -12,16 +12,16 @@ import jax
 import numpy as np
 import pandas as pd
 
+from ddjax.descriptions.overview import describe_graph_notes
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.file_names import CONFIG
-from ddjax.experiments.migration.studies import upgrade_measurements
-from ddjax.experiments.options.resolution import learns_from_reference
-from ddjax.experiments.overview import describe_graph_notes
-from ddjax.experiments.storage import records
-from ddjax.experiments.storage.files import csv_text
+from ddjax.settings.resolution import learns_from_reference
 from ddjax.simulation import Simulation
 from ddjax.simulation.simulation import open_core
+from ddjax.storage import records
+from ddjax.storage.files import csv_text
+from ddjax.storage.migration.studies import upgrade_measurements
 from ddjax.studies.device_loss import CONVEX_LOSS, LOSS
 from ddjax.studies.formulas import apply_rules
 from ddjax.studies.measure import Measured, measure_runs, measured_rounds, precompile_runs, with_objective

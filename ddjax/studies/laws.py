@@ -7,9 +7,9 @@ from scipy import integrate
 
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings
 from ddjax.schedules import build_schedule
+from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.settings import Settings
 from ddjax.studies.curves import is_full_batch, mixes_plainly, step_sizes
 from ddjax.sweeps.plan import SweepRun
 from ddjax.theory import rates

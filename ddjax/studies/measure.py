@@ -20,10 +20,10 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.sparse import is_sparse
-from ddjax.experiments.options.parameters import replace_settings, select_parameters
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.server import server
+from ddjax.settings.parameters import replace_settings, select_parameters
+from ddjax.settings.settings import ObjectiveSettings, Settings
 from ddjax.simulation.programs import Program
 from ddjax.simulation.simulation import open_core, precompile
 from ddjax.studies.centralized import keep_devices_apart

@@ -19,10 +19,10 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import L2_PENALTY
 from ddjax.experiments.construction.sparse import is_sparse
-from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.learning.optimizers import default_weight_decay
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
+from ddjax.settings.resolution import learns_from_reference
 from ddjax.simulation.simulation import open_core
 from ddjax.stacked import flatten_stacked, replicate_tree
 from ddjax.studies.device_loss import CONVEX_LOSS, LOSS

@@ -15,10 +15,10 @@ import numpy as np
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import OPTIONAL
-from ddjax.experiments.options.fields import Deferred, Field, Role
-from ddjax.experiments.options.formulas import evaluate_formula, parse_formula
-from ddjax.experiments.options.grids import split_formulas
-from ddjax.experiments.options.identity import Identity, identify
+from ddjax.hashing.identity import Identity, identify
+from ddjax.settings.fields import Deferred, Field, Role
+from ddjax.settings.formulas import evaluate_formula, parse_formula
+from ddjax.settings.grids import split_formulas
 from ddjax.sweeps.plan import LISTED, SweepRun
 
 # Name in a formula → the name of the constant.

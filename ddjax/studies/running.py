@@ -13,22 +13,22 @@ import numpy as np
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.backend.waits import waiting_for
+from ddjax.changes.stored_code import mask_formula
 from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.migration.presets import restore_presets
-from ddjax.experiments.options.conditions import ABSENT, escapes_condition
-from ddjax.experiments.options.grids import Grid, blaming, describe_grids, split_list
-from ddjax.experiments.options.parameters import list_parameter_fields
-from ddjax.experiments.options.presets import pin_presets
-from ddjax.experiments.options.request import GivenSettings
-from ddjax.experiments.options.resolution import describe_setting_users, drop_unused_settings, resolve_settings
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import records
-from ddjax.experiments.storage.configs import holds_sweep
-from ddjax.phrases import format_count
-from ddjax.studies import page
+from ddjax.settings.conditions import ABSENT, escapes_condition
+from ddjax.settings.grids import Grid, blaming, describe_grids, split_list
+from ddjax.settings.parameters import list_parameter_fields
+from ddjax.settings.presets import pin_presets
+from ddjax.settings.request import GivenSettings
+from ddjax.settings.resolution import describe_setting_users, drop_unused_settings, resolve_settings
+from ddjax.settings.settings import Settings
+from ddjax.storage import records
+from ddjax.storage.configs import holds_sweep
+from ddjax.storage.migration.presets import restore_presets
+from ddjax.studies import tables
 from ddjax.studies.curves import Curve, group_differing_in, reached_solution
 from ddjax.studies.derive import prepare_curve
 from ddjax.studies.fits import find_resolution, fit_dependence, fit_slopes
@@ -53,8 +53,8 @@ from ddjax.sweeps.context import Context
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.reporter import Reporter
-from ddjax.sweeps.stored_code import mask_formula
 from ddjax.sweeps.stored_plan import read_plan
+from ddjax.text.phrases import format_count
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 _MOST_TUNED = 3
@@ -321,7 +321,7 @@ def _collect_curves(
 @waiting_for("writing the tables")
 def _write_tables(folder: Path, curves: list[Curve], summary: dict[str, Any]) -> None:
     if curves:
-        page.write_tables(folder, curves, summary)
+        tables.write_tables(folder, curves, summary)
 
 
 def _preset_rate(run: SweepRun, study: StudySettings) -> SweepRun:

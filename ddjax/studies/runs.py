@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.options.conditions import ABSENT, escapes_condition
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.titles import algorithm_title, format_value, label_names_algorithm
 from ddjax.mixing.registry import FAULTS
+from ddjax.settings.conditions import ABSENT, escapes_condition
+from ddjax.settings.grids import LABEL
+from ddjax.settings.titles import algorithm_title, format_value, label_names_algorithm
 from ddjax.studies.curves import Curve
 from ddjax.studies.objectives import CONSTANTS
 from ddjax.sweeps.plan import LISTED

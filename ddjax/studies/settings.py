@@ -7,10 +7,10 @@ from functools import partial
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS, AlgorithmEntry
+from ddjax.backend.limits import MOST_STEPS
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.experiments.options.fields import Field, Role, setting
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.limits import MOST_STEPS
+from ddjax.settings.fields import Field, Role, setting
+from ddjax.settings.parameters import setting_fields
 from ddjax.studies.rules import find_rules
 from ddjax.sweeps.plan import LISTED, WHOLE, SweepRun, SweepSettings, list_fields
 from ddjax.theory.convergence import measure_averaging

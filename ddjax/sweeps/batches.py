@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.units import format_bytes
-from ddjax.experiments.options.fields import Role
+from ddjax.settings.fields import Role
 from ddjax.sweeps.estimates import Estimate
 from ddjax.sweeps.plan import SweepRun
+from ddjax.text.units import format_bytes
 
 _WIDEST = 64
 # On a CPU, a batch pays for models with up to this many parameters, while the arrays of its round fit into the cache.

@@ -11,12 +11,12 @@ from ddjax.backend.retries import TransientError, is_transient
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.options.objects import record_identities
 from ddjax.experiments.runner import Run
-from ddjax.experiments.storage import layout
-from ddjax.experiments.storage.mirror import Mirror
-from ddjax.experiments.storage.resuming import ignore_rounding
+from ddjax.settings.objects import record_identities
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot, checkpoint
+from ddjax.storage import layout
+from ddjax.storage.mirror import Mirror
+from ddjax.storage.resuming import ignore_rounding
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.cells import Stopped
 from ddjax.sweeps.inventory import UNFINISHED

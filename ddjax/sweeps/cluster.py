@@ -10,13 +10,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.settings import select_fields
-from ddjax.phrases import install_hint
+from ddjax.settings.settings import select_fields
 from ddjax.sweeps import worker
 from ddjax.sweeps.cells import RunUpdate, Stopped
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.pool import PATIENCE, Pool
 from ddjax.sweeps.reporter import SILENT
+from ddjax.text.phrases import install_hint
 
 _ANSWER = 10  # seconds within which a scheduler must answer
 _LIST = 60  # seconds within which a busy scheduler must list its workers

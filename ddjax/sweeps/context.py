@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import jax
 
-from ddjax.experiments.options.request import GivenSettings
 from ddjax.experiments.runner import Callback
-from ddjax.experiments.storage.mirror import Mirror, open_mirror
+from ddjax.settings.request import GivenSettings
+from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.sweeps import plan
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun, SweepSettings

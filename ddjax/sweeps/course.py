@@ -15,31 +15,30 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from ddjax.backend.waits import waiting_for
+from ddjax.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.file_names import WARNINGS
-from ddjax.experiments.migration.corrections import describe_errors
-from ddjax.experiments.migration.inputs import is_read_differently
-from ddjax.experiments.migration.presets import restore_presets
-from ddjax.experiments.migration.sweeps import list_requested_names
-from ddjax.experiments.options import resolution
-from ddjax.experiments.options.conditions import BINDING, find_withheld
-from ddjax.experiments.options.distillation_weight import (
+from ddjax.settings import resolution
+from ddjax.settings.conditions import BINDING, find_withheld
+from ddjax.settings.distillation_weight import (
     describe_applied_weights,
     describe_default_weight,
     describe_missed_settings,
     is_own_distillation,
 )
-from ddjax.experiments.options.grids import blaming, describe_grids
-from ddjax.experiments.options.presets import pin_presets
-from ddjax.experiments.options.request import GivenSettings
-from ddjax.experiments.options.resolution import IGNORED_NO_REFERENCE, required_datasets
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.data_changes import check_stored_data, may_hide_changes
-from ddjax.experiments.storage.mirror import Mirror
-from ddjax.experiments.storage.records import check_prng_options, read_prng_options
-from ddjax.experiments.storage.scalars import check_tensorboard
-from ddjax.phrases import format_count, join_with_and
+from ddjax.settings.grids import blaming, describe_grids
+from ddjax.settings.presets import pin_presets
+from ddjax.settings.request import GivenSettings
+from ddjax.settings.resolution import IGNORED_NO_REFERENCE, required_datasets
+from ddjax.settings.settings import Settings
+from ddjax.storage.migration.corrections import describe_errors
+from ddjax.storage.migration.inputs import is_read_differently
+from ddjax.storage.migration.presets import restore_presets
+from ddjax.storage.migration.sweeps import list_requested_names
+from ddjax.storage.mirror import Mirror
+from ddjax.storage.records import check_prng_options, read_prng_options
+from ddjax.storage.scalars import check_tensorboard
 from ddjax.sweeps import plan
 from ddjax.sweeps.cells import Stopped
 from ddjax.sweeps.checkpoints import CheckpointFolder
@@ -63,6 +62,7 @@ from ddjax.sweeps.stored_plan import read_plan
 from ddjax.sweeps.tables import frame_to_csv
 from ddjax.sweeps.training_job import TrainingJob
 from ddjax.sweeps.worker import Job
+from ddjax.text.phrases import format_count, join_with_and
 
 
 def resolve_sweep_folder(output_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:

@@ -13,12 +13,13 @@ from ddjax.backend import sharding
 from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_memory
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
 from ddjax.backend.unstable import open_program
+from ddjax.changes.traces import trace_users_code
+from ddjax.descriptions.overview import data_lines, describe_default_rate, describe_graph_notes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, meshes
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
-from ddjax.experiments.construction.experiment import Experiment, build_experiment, trace_users_code
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.overview import data_lines, describe_default_rate, describe_graph_notes
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
+from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.simulation import Simulation, memory
 from ddjax.simulation.simulation import open_core
 from ddjax.sweeps.allocation import Workload

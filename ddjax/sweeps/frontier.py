@@ -6,15 +6,15 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from ddjax.experiments.figures.figure_style import AXES, metric_label
-from ddjax.experiments.figures.line_figure import draw_panel
-from ddjax.experiments.figures.looks import choose_looks
-from ddjax.experiments.figures.panels import Line, Panel
-from ddjax.experiments.formatting.scores import is_percentage
-from ddjax.experiments.options.conditions import ABSENT, BINDING, escapes_condition
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.titles import legend_title
+from ddjax.figures.figure_style import AXES, metric_label
+from ddjax.figures.line_figure import draw_panel
+from ddjax.figures.looks import choose_looks
+from ddjax.figures.panels import Line, Panel
 from ddjax.learning import TASKS
+from ddjax.settings.conditions import ABSENT, BINDING, escapes_condition
+from ddjax.settings.grids import LABEL
+from ddjax.settings.titles import legend_title
+from ddjax.simulation.summaries import is_percentage
 from ddjax.sweeps.statistics import total_traffic_bytes
 
 _SYSTEM = ("algorithm", LABEL, "consensus")  # settings that tell lines apart; other settings tell figures apart

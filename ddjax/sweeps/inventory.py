@@ -13,9 +13,9 @@ from ddjax.backend.checksums import CHECKSUMS, find_damage, list_sizes
 from ddjax.backend.remote import read_version
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import CONFIG, PLAN
-from ddjax.experiments.migration.runs import load_stored_config
-from ddjax.experiments.storage import layout
-from ddjax.experiments.storage.mirror import Mirror
+from ddjax.storage import layout
+from ddjax.storage.migration.runs import load_stored_config
+from ddjax.storage.mirror import Mirror
 from ddjax.sweeps.batches import SavedBatch
 from ddjax.sweeps.tables import read_run
 

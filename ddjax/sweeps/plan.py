@@ -9,14 +9,18 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.limits import MOST_RUNS, check_count
 from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.completion import complete_settings
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS
-from ddjax.experiments.options.device_counts import describe_formula, find_common_size, list_formulas
-from ddjax.experiments.options.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
-from ddjax.experiments.options.functions import find_metrics
-from ddjax.experiments.options.grids import (
+from ddjax.experiments.sweep_runs import BUILTIN_LISTED, LISTED, SweepRun, hashed_run_name, used_values
+from ddjax.experiments.sweep_runs import split_copy as split_copy  # for the users of this module
+from ddjax.learning import TASKS
+from ddjax.schedules import is_complete_schedule
+from ddjax.settings.device_counts import describe_formula, find_common_size, list_formulas
+from ddjax.settings.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
+from ddjax.settings.functions import find_metrics
+from ddjax.settings.grids import (
     FORMULAS,
     LABEL,
     Grid,
@@ -26,13 +30,13 @@ from ddjax.experiments.options.grids import (
     split_formulas,
     split_values,
 )
-from ddjax.experiments.options.measurements import MEASUREMENTS
-from ddjax.experiments.options.parameters import (
+from ddjax.settings.measurements import MEASUREMENTS
+from ddjax.settings.parameters import (
     ADDED_SETTINGS,
     list_selected_entries,
     select_parameters,
 )
-from ddjax.experiments.options.resolution import (
+from ddjax.settings.resolution import (
     apply_entry_presets,
     describe_setting_users,
     drop_unused_settings,
@@ -40,20 +44,16 @@ from ddjax.experiments.options.resolution import (
     resolve_settings,
     unmet_conditions,
 )
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.options.titles import format_value
-from ddjax.experiments.sweep_runs import BUILTIN_LISTED, LISTED, SweepRun, hashed_run_name, used_values
-from ddjax.experiments.sweep_runs import split_copy as split_copy  # for the users of this module
-from ddjax.learning import TASKS
-from ddjax.limits import MOST_RUNS, check_count
-from ddjax.phrases import install_hint
-from ddjax.schedules import is_complete_schedule
+from ddjax.settings.settings import Settings
+from ddjax.settings.titles import format_value
+from ddjax.simulation.summaries import ADDITIONAL_METRICS
+from ddjax.text.phrases import install_hint
 
 COSTS_TO_TARGET = ("rounds_to_target", "bytes_to_target", "seconds_to_target")
 _sweep = partial(setting, section="The sweep")
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class SweepSettings:
     """Settings of a sweep as a whole."""
 
@@ -67,7 +67,6 @@ class SweepSettings:
         'Settings for a part of the sweep, as in "algorithm=fedavg local_steps=4,16"; repeat it for each part. A grid '
         "overrides the flags before it, and label=TEXT names it in tables and legends. After the grids, --algorithm "
         "selects grids, and any other flag overrides them all. An empty grid discards the grids before it.",
-        kw_only=True,
     )
     zip: tuple[str, ...] = _sweep(
         (), "Flags whose lists are paired by position, as in devices,rounds; --grid is easier to edit."
@@ -123,19 +122,16 @@ class SweepSettings:
         False,
         "Whether every run uses all accelerators or cores of its process, as in ddjax train. Otherwise, a run gets "
         "several only if it does not fit on one, or if the sweep then ends sooner.",
-        kw_only=True,
     )
     checkpoint_minutes: float = _sweep(
         Settings.checkpoint_minutes,
         "Minutes after which each active run writes its next checkpoint; with 0, only a signal makes it write one.",
-        kw_only=True,
         minimum=0,
     )
     model_megabytes: int = _sweep(
         0,
         "Limit in MB on the trained models that each run keeps, for load_run and predict. Hyperparameter trials keep "
         "none.",
-        kw_only=True,
         minimum=0,
     )
 

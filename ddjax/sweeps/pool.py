@@ -14,10 +14,9 @@ from typing import Any, NamedTuple
 from ddjax.backend.retries import OutageError, TransientError
 from ddjax.backend.thread_pools import ReusedPool
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.units import format_duration
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import records
-from ddjax.experiments.storage.scalars import Scalars
+from ddjax.settings.settings import Settings
+from ddjax.storage import records
+from ddjax.storage.scalars import Scalars
 from ddjax.sweeps import worker
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.cells import RunUpdate, Stopped, failed_outcome
@@ -27,6 +26,7 @@ from ddjax.sweeps.reporter import SILENT, Reporter, SweepDisplay
 from ddjax.sweeps.schedule import BatchQueue, can_start_beside, choose_program, predict_order
 from ddjax.sweeps.store import COLLECT_EVERY, Store
 from ddjax.sweeps.worker import WorkerInfo
+from ddjax.text.units import format_duration
 
 _LOOK_EVERY = 1.0  # seconds between two polls of the list of processes
 _HINT = 10  # polls without an event after which a note says what the sweep waits for

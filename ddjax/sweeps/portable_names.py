@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from ddjax.experiments.construction.traces import list_traced_uses
+from ddjax.changes.traces import list_traced_uses
 from ddjax.experiments.sweep_runs import SweepRun, hashed_run_name, split_copy
 
 _LONG_NUMBER = re.compile(r"\d+\.\d{12,}(?:e[+-]\d+)?")

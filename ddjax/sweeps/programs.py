@@ -6,8 +6,7 @@ import math
 from collections.abc import Callable, Collection, Sequence
 
 from ddjax.experiments.construction.autotuning import LONG_RUN
-from ddjax.experiments.options.resolution import needs_reference, resolve_settings
-from ddjax.phrases import format_count
+from ddjax.settings.resolution import needs_reference, resolve_settings
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Allocation, Workload, allocate_accelerators
 from ddjax.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs, split_batch
@@ -17,6 +16,7 @@ from ddjax.sweeps.pool import Pool
 from ddjax.sweeps.reporter import SILENT, Reporter
 from ddjax.sweeps.schedule import BatchQueue, count_parallel_batches
 from ddjax.sweeps.store import Store
+from ddjax.text.phrases import format_count
 
 
 class EstimatedQueue(BatchQueue):

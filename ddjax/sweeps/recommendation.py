@@ -20,16 +20,16 @@ from scipy import stats
 from ddjax.errors import InputError
 from ddjax.experiments.construction import inputs
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.formatting.scores import format_score
-from ddjax.experiments.formatting.units import format_duration, format_number
-from ddjax.experiments.options.fields import Role, setting
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
-from ddjax.experiments.storage.files import find_newest
 from ddjax.learning import CLASSIFICATION, TASKS, infer_task
-from ddjax.phrases import format_count
+from ddjax.settings.fields import Role, setting
+from ddjax.settings.settings import Settings
+from ddjax.simulation.summaries import format_score
+from ddjax.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
+from ddjax.storage.files import find_newest
 from ddjax.sweeps import estimates, plan, selection
 from ddjax.sweeps.plan import BUILTIN_LISTED, SweepRun, SweepSettings
+from ddjax.text.phrases import format_count
+from ddjax.text.units import format_duration, format_number
 
 _limit = functools.partial(setting, section="Limits", minimum=0, positive=True)
 # Settings on which the costs of a round do not depend.

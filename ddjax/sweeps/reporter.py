@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ddjax.errors import warn_user
-from ddjax.phrases import format_count
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.schedule import BatchQueue
+from ddjax.text.phrases import format_count
 
 if TYPE_CHECKING:
     import pandas as pd

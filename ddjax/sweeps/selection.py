@@ -12,13 +12,13 @@ import pandas as pd
 from ddjax.data.labels import join_names
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, find_main_metrics, find_own_scores
-from ddjax.experiments.options.conditions import BINDING, PRIVACY, escapes_condition
-from ddjax.experiments.options.fields import Role, stored_name
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.options.parameters import select_parameters
-from ddjax.experiments.options.titles import format_value
 from ddjax.learning import TASKS
+from ddjax.settings.conditions import BINDING, PRIVACY, escapes_condition
+from ddjax.settings.fields import Role, stored_name
+from ddjax.settings.grids import LABEL
+from ddjax.settings.parameters import select_parameters
+from ddjax.settings.titles import format_value
+from ddjax.simulation.summaries import ADDITIONAL_METRICS, find_main_metrics, find_own_scores
 from ddjax.sweeps.plan import (
     COSTS_TO_TARGET,
     LISTED,

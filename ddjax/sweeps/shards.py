@@ -11,11 +11,11 @@ import jax
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.options.settings import Settings
-from ddjax.phrases import format_count
+from ddjax.settings.settings import Settings
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.plan import parse_shard
 from ddjax.sweeps.schedule import BatchQueue
+from ddjax.text.phrases import format_count
 
 _COMPILING = 3.0  # seconds, in the nominal time of `RunBatch.work`
 _PATIENCE = 7 * 24 * 3600  # seconds that a process waits for the others of `jax.distributed`

@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import PLAN
-from ddjax.experiments.options.grids import LABEL
-from ddjax.experiments.storage.mirror import Mirror
+from ddjax.settings.grids import LABEL
+from ddjax.storage.mirror import Mirror
 from ddjax.sweeps.inventory import INDEX, Division, Inventory
 from ddjax.sweeps.plan import split_copy
 from ddjax.sweeps.stored_plan import read_plan

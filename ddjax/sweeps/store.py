@@ -25,32 +25,32 @@ import pandas as pd
 from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
+from ddjax.changes.stored_code import StoredCode, StoredWork
+from ddjax.changes.trace_changes import Record, trace_or_warn
 from ddjax.data.digests import digest_path
 from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
-from ddjax.experiments.migration import corrections
-from ddjax.experiments.migration import sweeps as migration
-from ddjax.experiments.migration.inputs import identify_sources, list_file_digests
-from ddjax.experiments.migration.origins import name_original
-from ddjax.experiments.options.grids import ANNOTATIONS
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import files, layout
-from ddjax.experiments.storage.configs import holds_sweep
-from ddjax.experiments.storage.mirror import Mirror
-from ddjax.experiments.storage.records import check_prng_options
-from ddjax.experiments.storage.scalars import Scalars
-from ddjax.experiments.storage.trace_changes import Record, trace_or_warn
-from ddjax.phrases import format_count
+from ddjax.settings.grids import ANNOTATIONS
+from ddjax.settings.settings import Settings
+from ddjax.storage import files, layout
+from ddjax.storage.configs import holds_sweep
+from ddjax.storage.migration import corrections
+from ddjax.storage.migration import sweeps as migration
+from ddjax.storage.migration.inputs import identify_sources, list_file_digests
+from ddjax.storage.migration.origins import name_original
+from ddjax.storage.mirror import Mirror
+from ddjax.storage.records import check_prng_options
+from ddjax.storage.scalars import Scalars
 from ddjax.sweeps.allocation import Workload
 from ddjax.sweeps.batches import RunBatch, find_first_run
 from ddjax.sweeps.cells import Outcome, Stopped, failed_outcome
 from ddjax.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Inventory
 from ddjax.sweeps.plan import SweepRun, hashed_run_name, split_copy
 from ddjax.sweeps.portable_names import adopt_planned_values, name_for_job_array
-from ddjax.sweeps.stored_code import StoredCode
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs, read_plan
 from ddjax.sweeps.tables import Poll, Results, frame_to_csv, read_tables
+from ddjax.text.phrases import format_count
 from ddjax.version import FORMAT, REVISION
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep
@@ -275,8 +275,15 @@ class Store:
             return trace_or_warn(functools.partial(trace, run), warn)
 
         since = f"since runs of {self._mirror.locate(self.path)!r} were executed"
-        for warning in self._code.check(self.cells, self.read_configs, self.inventory, since, try_trace):
+        for warning in self._code.check(self.cells, self._read_work, since, try_trace):
             self._warn(warning)
+
+    def _read_work(self) -> StoredWork:
+        inventory = self.inventory
+        configs = self.read_configs()
+        batches = inventory.read_checkpoints(inventory.list_checkpoints())
+        checkpoints = {name: batch.record for batch in batches for name in batch.rounds}
+        return StoredWork(configs, checkpoints, inventory.list_finished(), inventory.list_failed())
 
     def record_traces(self, run: SweepRun, record: Record) -> None:
         """Keep the fingerprints of a run for `create`."""

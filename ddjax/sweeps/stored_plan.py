@@ -8,8 +8,8 @@ from typing import Any
 from ddjax.backend.checksums import parse_checked_json
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import CONFIG, PLAN
-from ddjax.experiments.migration.sweeps import list_needed_configs, upgrade_plan
-from ddjax.experiments.storage.configs import NoRunError, read_config
+from ddjax.storage.configs import NoRunError, read_config
+from ddjax.storage.migration.sweeps import list_needed_configs, upgrade_plan
 
 _MALFORMED = ValueError, KeyError, TypeError, AttributeError
 

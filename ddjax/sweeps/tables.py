@@ -14,9 +14,9 @@ import pandas as pd
 
 from ddjax.backend.checksums import find_damage
 from ddjax.errors import InputError
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage.files import escape_formula
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.settings import Settings
+from ddjax.storage.files import escape_formula
 
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]

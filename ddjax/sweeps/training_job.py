@@ -14,12 +14,10 @@ import numpy as np
 
 from ddjax.backend.remote import as_url
 from ddjax.errors import DivergedError
+from ddjax.experiments import result_rows
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.file_names import CONFIG
-from ddjax.experiments.formatting.scores import summarize_evaluation
-from ddjax.experiments.options.resolution import destabilizing_settings
-from ddjax.experiments.options.settings import Settings
 from ddjax.experiments.runner import (
     Callback,
     CollapseWarner,
@@ -30,13 +28,16 @@ from ddjax.experiments.runner import (
     ScheduleGuard,
     UndefinedScoreWarner,
 )
-from ddjax.experiments.storage import records
-from ddjax.experiments.storage.configs import holds_sweep
-from ddjax.experiments.storage.files import align_columns, csv_text
-from ddjax.experiments.trained.storage import collect_models, format_model_files, select_models
+from ddjax.settings.resolution import destabilizing_settings
+from ddjax.settings.settings import Settings
 from ddjax.simulation import Progress, Simulation
 from ddjax.simulation.batch import fill_batch, iterate_batch
 from ddjax.simulation.simulation import has_data, precompile
+from ddjax.simulation.summaries import summarize_evaluation
+from ddjax.storage import records
+from ddjax.storage.configs import holds_sweep
+from ddjax.storage.files import align_columns, csv_text
+from ddjax.storage.model_files import collect_models, format_model_files, select_models
 from ddjax.sweeps.batches import RunBatch, divide_into_batches
 from ddjax.sweeps.cells import Outcome, RunUpdate, Stopped, describe_failure, failed_outcome
 from ddjax.sweeps.checkpoints import BatchCheckpoints, CheckpointFolder
@@ -345,7 +346,7 @@ class _Training:
         texts: dict[str, str | bytes] = {
             CONFIG: json.dumps(records.build_full_config(experiment), indent=2) + "\n",
             "metrics.csv": csv_text(align_columns(state.rows)),
-            "devices.csv": csv_text(records.device_rows(experiment, last)),
+            "devices.csv": csv_text(result_rows.device_rows(experiment, last)),
         }
         if divergence:
             summary: dict[str, Any] = {"status": "diverged", "reason": describe_failure(divergence)}

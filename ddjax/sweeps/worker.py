@@ -22,14 +22,15 @@ from ddjax.backend.memo import Memo, share_results
 from ddjax.backend.memory_maps import SHORTAGE, count_spare_maps
 from ddjax.backend.retries import TransientError
 from ddjax.backend.strategies import keep_kernels_on_one_core
+from ddjax.changes.traces import trace_users_code
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution, inputs
 from ddjax.experiments.construction.capacity import is_out_of_memory
-from ddjax.experiments.construction.experiment import Experiment, build_experiment, trace_users_code
-from ddjax.experiments.options import extensions
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import records
+from ddjax.experiments.construction.experiment import Experiment, build_experiment
+from ddjax.settings import extensions
+from ddjax.settings.settings import Settings
 from ddjax.simulation import Simulation, memory
+from ddjax.storage import records
 from ddjax.sweeps import estimates
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.cells import Outcome, RunUpdate

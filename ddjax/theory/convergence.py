@@ -79,9 +79,9 @@ def measure_distillation(
         key = jax.random.key(0)
         return mixer.mix(key, x, MixerState(), problem.network.at_round(key, state.round))[0]
 
-    if algorithm and "_find_targets" in algorithm.extras and hasattr(state, "tables"):
-        estimates = algorithm.extras["_find_targets"](state, problem, s, mix)
-        predicts_first = algorithm.extras["_rule_outline"](problem).predicts_first
+    if algorithm and algorithm.rule and hasattr(state, "tables"):
+        estimates = algorithm.rule.find_targets(state, problem, s, mix)
+        predicts_first = algorithm.rule.outline(problem).predicts_first
     elif getattr(state, "other_tables", None):
         raise InputError("measure_distillation needs the argument `algorithm` for this consensus rule")
     else:

@@ -28,7 +28,7 @@ import ddjax
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.experiments import build
 from ddjax.experiments.construction.profiles import load_profiles
-from ddjax.experiments.figures.run_figures import plot
+from ddjax.figures.run_figures import plot
 from ddjax.learning import round_keys
 from ddjax.simulation.deadline import with_deadline
 from ddjax.simulation.timing import Timing

@@ -4,7 +4,7 @@ import pytest
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.weaknesses import describe_weaknesses
 
 DIGITS = {"models": "linear", "devices": 16, "learning_rate": 0.2, "rounds": 600, "eval_every": 600, "host_devices": 1}
 SECOND_TIER = pytest.mark.second_tier("training")

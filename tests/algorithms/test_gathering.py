@@ -194,7 +194,7 @@ def test_a_rule_that_reads_data_gets_no_privacy_guarantee():
     ],
 )
 def test_targets_that_are_no_probabilities_are_reported(problem, function, fault):
-    report = build(lambda s, net: function(s, net) is None or None).extras["_describe_invalid_targets"](problem)
+    report = build(lambda s, net: function(s, net) is None or None).rule.describe_invalid_targets(problem)
     assert fault in report
     assert bool(report) == bool(fault)
 

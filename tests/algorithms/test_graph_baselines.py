@@ -24,9 +24,9 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.mixing.gossip import gossip
 from ddjax.networks import build_graph, build_topology
+from ddjax.settings.resolution import resolve_settings
 
 KEY = jax.random.key(7)  # of `rounds`
 PARAMETERS = CLASSES * (DIMENSIONS + 1)

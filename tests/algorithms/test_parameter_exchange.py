@@ -26,7 +26,7 @@ from testlib.small import (
 import ddjax
 from ddjax.errors import InputError
 from ddjax.mixing import gossip
-from ddjax.models import build_model, view_range
+from ddjax.models import FeatureView, build_model
 from ddjax.networks import build_topology
 from ddjax.networks.parts import induced_subgraph
 from ddjax.simulation import accounting
@@ -78,7 +78,7 @@ def test_the_round_is_a_plain_loop_with_two_architectures(consensus, encode, gro
         np.asarray(a) for a in (problem.x, problem.y, matrix_of(problem.network), problem.reference)
     )
     group = [view for view, size in groups for _ in range(size)]
-    seen = [slice(*view_range((DIMENSIONS,), group[n], 2)) for n in range(DEVICES)]
+    seen = [slice(*FeatureView(group[n], 2).find_range((DIMENSIONS,))) for n in range(DEVICES)]
 
     def parameters(state):
         return [model for stacked in state.devices for model in joined(stacked.params["model"])]

@@ -11,9 +11,9 @@ import ddjax
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.rule import make_rule
 from ddjax.experiments import Settings, build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.options.resolution import check_settings
+from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.networks import Faulty
+from ddjax.settings.resolution import check_settings
 
 SIZE = 20  # of the reference set
 # One minibatch holds all examples of a round, so their order does not matter.

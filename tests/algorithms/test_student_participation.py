@@ -9,10 +9,10 @@ from testlib.small import jit, make_learners, small_problem
 
 import ddjax
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.learning import draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import draw_reference
 from ddjax.networks import Faulty, as_network
+from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation.accounting import count_bytes
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.timing import Timing

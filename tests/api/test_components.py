@@ -16,7 +16,7 @@ from flax import nnx
 import ddjax
 from ddjax import registry
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.identity import identify
+from ddjax.hashing.identity import identify
 from ddjax.mixing.compression import uint8
 from ddjax.mixing.median import median
 

@@ -24,8 +24,8 @@ from ddjax.api.translation import read_keywords
 from ddjax.backend.unstable import TESTED_VERSIONS
 from ddjax.experiments import Settings, build
 from ddjax.experiments.construction.execution import configure_jax
-from ddjax.experiments.figures.figure_style import Figure, default_style
-from ddjax.experiments.figures.line_figure import figure_bytes
+from ddjax.figures.figure_style import Figure, default_style
+from ddjax.figures.line_figure import figure_bytes
 from ddjax.registry import bound_objects
 
 ROOT = Path(__file__).parents[2]

@@ -60,7 +60,7 @@ def test_a_run_of_choco_is_not_extended_if_its_default_step_would_change(tmp_pat
 
 
 def test_a_compressor_that_only_sees_shapes_gets_no_larger_step():
-    signs = per_layer(Compressor(*sign()), "matrices")
+    signs = per_layer(Compressor(*sign()[:2]), "matrices")
     settings = {"algorithm": "choco", "compressor": signs, "models": "linear", "topology": "complete", "devices": 8}
     runs = [build(**settings, rounds=rounds) for rounds in (20, 2000)]
     assert len({run.simulation.hyperparameters["choco_step_size"] for run in runs}) == 1

@@ -14,7 +14,7 @@ from flax import linen, nnx
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.experiments.options.objects import ObjectNames
+from ddjax.settings.objects import ObjectNames
 
 pytestmark = pytest.mark.slow
 

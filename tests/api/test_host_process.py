@@ -10,7 +10,7 @@ import optax
 import pytest
 
 from ddjax.backend.mistakes import is_users_file
-from ddjax.experiments.options.libraries import is_library_file
+from ddjax.hashing.libraries import is_library_file
 
 INTEGRATION = pytest.mark.second_tier("integration")
 TINY = {"algorithm": "local", "models": "linear", "devices": 2, "rounds": 2, "host_devices": 1}

@@ -8,8 +8,8 @@ import pandas as pd
 import pytest
 
 import ddjax
-from ddjax.experiments.figures.figure_style import Figure, set_log_ticks
-from ddjax.experiments.options.titles import legend_title
+from ddjax.figures.figure_style import Figure, set_log_ticks
+from ddjax.settings.titles import legend_title
 
 pytestmark = pytest.mark.usefixtures("sketched")
 

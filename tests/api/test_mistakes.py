@@ -191,7 +191,7 @@ def test_recommended_settings_fill_only_what_the_user_leaves_open():
     assert not table["weight_decay"].any()
     assert ddjax.train(**options | {"rounds": 1}, algorithm="fedavg", local_steps=1).summary["device_steps"] == 3
     for name in ALGORITHMS.own:
-        ddjax.experiments.options.resolution.check_settings(
+        ddjax.settings.resolution.check_settings(
             ddjax.experiments.construction.recommended.apply_recommended(Settings(algorithm=name, recommended=True))
         )
 

@@ -9,9 +9,9 @@ from scipy.special import softmax
 
 import ddjax
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.resolution import check_settings
 from ddjax.learning.losses import lift_masked_logits
 from ddjax.mixing.compression import apply_per_position, top_classes
+from ddjax.settings.resolution import check_settings
 
 DIGITS = ddjax.load_dataset("digits")
 X, X_TEST = (np.float32(x).reshape(-1, 64) / 16 for x in (DIGITS.x_train, DIGITS.x_test))

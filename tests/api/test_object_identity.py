@@ -15,14 +15,14 @@ import scipy.sparse
 from flax import nnx
 
 import ddjax
+from ddjax.changes.code_changes import compare_code
 from ddjax.experiments import Settings
-from ddjax.experiments.options.identity import identify
-from ddjax.experiments.options.objects import Code, bind_components, list_code
-from ddjax.experiments.storage.code_changes import compare_code
+from ddjax.hashing.identity import identify
 from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import compression
 from ddjax.models import MODELS
 from ddjax.models.modules import module_entry
+from ddjax.settings.objects import Code, bind_components, list_code
 
 X, Y = np.random.default_rng(0).random((40, 4), "f"), np.arange(40) % 2
 

@@ -14,7 +14,7 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.algorithms.registry import MIXING, TRAINING
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.weaknesses import describe_weaknesses
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched")]
 TINY = {"models": "linear", "devices": 4, "rounds": 6, "reference_size": 24, "reference_batch_size": 8}

@@ -18,7 +18,7 @@ from testlib import small
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.experiments import Settings
-from ddjax.experiments.options.identity import identify
+from ddjax.hashing.identity import identify
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 

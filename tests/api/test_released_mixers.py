@@ -9,7 +9,7 @@ import pytest
 from testlib.released_files import copied, unpacked
 
 import ddjax
-from ddjax.experiments.options.identity import identify
+from ddjax.hashing.identity import identify
 
 pytestmark = pytest.mark.usefixtures("sketched")
 COMMIT = "1de73b06"

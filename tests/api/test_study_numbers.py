@@ -22,9 +22,9 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, build_fedavg
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments.construction import sparse as choice
-from ddjax.experiments.options.resolution import learns_from_reference
 from ddjax.models import sparse
-from ddjax.studies import page
+from ddjax.reports import study_page as page
+from ddjax.settings.resolution import learns_from_reference
 from ddjax.studies.settings import measurable_algorithms
 from ddjax.theory.rates import fit_slope
 

@@ -18,7 +18,7 @@ import ddjax
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.translation import in_keywords
 from ddjax.cli import predict
-from ddjax.experiments.options.identity import identify
+from ddjax.hashing.identity import identify
 from ddjax.models import MODELS
 
 pytestmark = pytest.mark.usefixtures("reused_programs")

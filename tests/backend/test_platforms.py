@@ -12,7 +12,7 @@ import pytest
 
 from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.flags import parse_command_line
-from ddjax.experiments.storage.files import FolderLock
+from ddjax.storage.files import FolderLock
 from ddjax.studies.running import plan_study, prepare_study
 from ddjax.studies.settings import study_fields
 from ddjax.sweeps import cluster

@@ -105,7 +105,7 @@ def test_the_search_suits_the_task_and_the_algorithm():
 @pytest.mark.parametrize("text", ["my data.csv", "it's $HOME.csv", "a/b.csv"])
 def test_flags_are_read_as_they_were(tmp_path, text):
     from ddjax.experiments import Settings
-    from ddjax.experiments.options.flag_files import expand_flag_files
+    from ddjax.settings.flag_files import expand_flag_files
 
     (tmp_path / "x.flags").write_text("\n".join(recommendation.flag_lines(Settings(dataset=text))), "utf-8")
     assert f"--dataset={text}" in expand_flag_files([f"--flagfile={tmp_path / 'x.flags'}"])

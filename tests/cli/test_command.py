@@ -8,8 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from ddjax import __version__, commands
+from ddjax import __version__
 from ddjax.cli.help_texts import MAIN
+from ddjax.text import commands
 from ddjax_command import main
 
 ROOT = Path(__file__).parents[2]

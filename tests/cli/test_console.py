@@ -23,15 +23,15 @@ from ddjax.cli.progress import Display as Bar
 from ddjax.cli.progress import Pace, WaitDisplay
 from ddjax.cli.sweep_progress import _SAY_EVERY, Display
 from ddjax.cli.sweep_progress import Pace as Left
-from ddjax.experiments import Settings, build
-from ddjax.experiments.descriptions.messages import compare_with_model_size, message_lines
-from ddjax.experiments.formatting.units import common_unit, format_bytes, format_duration
-from ddjax.experiments.options.resolution import unused_settings
-from ddjax.experiments.overview import data_lines
-from ddjax.experiments.stopwatch import Clock
-from ddjax.experiments.storage import records
+from ddjax.descriptions.messages import compare_with_model_size, message_lines
+from ddjax.descriptions.overview import data_lines
+from ddjax.experiments import Settings, build, result_rows
+from ddjax.settings.resolution import unused_settings
 from ddjax.simulation import Evaluation, Progress
+from ddjax.storage import records
 from ddjax.sweeps import plan
+from ddjax.text.units import common_unit, format_bytes, format_duration
+from ddjax.training.stopwatch import Clock
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
@@ -271,7 +271,7 @@ def test_a_run_names_the_owners_of_its_devices(tmp_path):
         listed = records.build_config(built)["data"]["owners"]["devices"]
         assert (listed[0], len(listed), listed[-1] == "…") == (first, min(devices, 101), devices > 100)
         evaluation = Evaluation(0, "accuracy", np.ones(devices), *[0] * 5, None, 0.0)
-        rows = records.device_rows(built, evaluation)
+        rows = result_rows.device_rows(built, evaluation)
         assert {name for row in rows for name in names if name in row["owner"]} == set(names)
 
 

@@ -169,7 +169,7 @@ def test_each_model_reads_its_own_tokens(tmp_path, models):
     expected = [np.array([np.pad(np.add(text, 1), (0, width - len(text))) for text in part]) for part in ids]
     expected.insert(1, np.pad(words.x_test, ((0, 0), (0, width - words.x_test.shape[1]))))
     np.testing.assert_array_equal(dataset.x_test, np.concatenate(expected, 1))
-    assert [group.view for group in device_groups(settings)] == [(0, 3), (1, 3), (2, 3)]
+    assert [group.view.to_numbers() for group in device_groups(settings)] == [(0, 3), (1, 3), (2, 3)]
     alone, among = (
         build_model(names[1], shape, 2, tokens=True, view=view, adapters="lora:2")(nnx.Rngs(0))
         for shape, view in (((width,), (0, 1)), ((3 * width,), (2, 3)))

@@ -11,9 +11,9 @@ from ddjax.cli import train
 from ddjax.cli.flags import parse_command_line
 from ddjax.errors import InputError
 from ddjax.experiments import Settings
-from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files, expand_flag_files
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.resolution import learns_from_reference
+from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files, expand_flag_files
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.resolution import learns_from_reference
 from ddjax.sweeps.plan import SweepSettings, list_fields
 
 # Flag files of earlier versions, which commands, notes and papers may name.

@@ -9,7 +9,7 @@ import pytest
 from testlib.commands import cells, one_line
 
 from ddjax.cli import new
-from ddjax.experiments.options.extensions import include_files
+from ddjax.settings.extensions import include_files
 
 ROOT = Path(__file__).parents[2]
 

@@ -10,7 +10,7 @@ import pytest
 from testlib.commands import call, posix_only, rows, until_stopped
 
 from ddjax.errors import InputError
-from ddjax.experiments.storage.files import FolderLock
+from ddjax.storage.files import FolderLock
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
@@ -93,7 +93,7 @@ def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
 )
 def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
     monkeypatch.setattr(
-        "ddjax.experiments.training.build_experiment", lambda *arguments, **others: signal.raise_signal(number)
+        "ddjax.training.single_run.build_experiment", lambda *arguments, **others: signal.raise_signal(number)
     )
     former = signal.signal(number, signal.default_int_handler)  # these tests may run under nohup
     try:

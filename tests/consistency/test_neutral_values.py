@@ -13,7 +13,7 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, Weights, build_fedavg
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments import build
-from ddjax.experiments.storage.records import metrics_row
+from ddjax.experiments.result_rows import metrics_row
 from ddjax.learning.optimizers import OPTIMIZERS, infer_learning_rate
 from ddjax.schedules import Schedule
 from ddjax.simulation.batch import iterate_batch

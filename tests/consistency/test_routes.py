@@ -7,13 +7,14 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.api import run_function
 from ddjax.api.translation import read_keywords
-from ddjax.experiments import Settings, build, training
+from ddjax.experiments import Settings, build
 from ddjax.experiments.construction import experiment
 from ddjax.experiments.construction.recommended import list_recommended
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import select_fields
+from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.settings import select_fields
 from ddjax.sweeps.course import plan_from_command_line
 from ddjax.sweeps.plan import SweepSettings
+from ddjax.training import single_run as training
 
 
 class Completed(BaseException):

@@ -12,7 +12,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.data import sparse as sparse_data
 from ddjax.experiments import Settings
 from ddjax.experiments.construction import sparse
-from ddjax.experiments.options.resolution import resolve_settings
+from ddjax.settings.resolution import resolve_settings
 
 MATRIX = scipy.sparse.random_array((240, 12), density=0.2, dtype=np.float32, rng=np.random.default_rng(0)).tocsr()
 DATA = {"dataset": (MATRIX, np.arange(240) % 3), "models": "logistic", "reference_size": None}

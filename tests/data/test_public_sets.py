@@ -11,7 +11,7 @@ import pytest
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.weaknesses import describe_weaknesses
 
 TINY = {"models": "linear", "devices": 4, "consensus": "neighbors", "host_devices": 1}
 DIGITS = ddjax.load_dataset("digits")

@@ -6,8 +6,8 @@ import pytest
 import ddjax
 from ddjax.algorithms import CONSENSUS
 from ddjax.experiments import Settings, add_setting, build
-from ddjax.experiments.options.parameters import ADDED_SETTINGS
-from ddjax.experiments.options.resolution import check_settings
+from ddjax.settings.parameters import ADDED_SETTINGS
+from ddjax.settings.resolution import check_settings
 
 RNG = np.random.default_rng(0)
 LABELS = RNG.integers(3, size=200)

@@ -18,11 +18,11 @@ from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.flags import parse_command_line
 from ddjax.data import PARTITIONS
 from ddjax.experiments.construction.profiles import PROFILES
-from ddjax.experiments.options.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
 from ddjax.models import MODELS
 from ddjax.networks import TOPOLOGIES
 from ddjax.networks.weights import MIXING_WEIGHTS
+from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.studies.settings import study_fields
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
@@ -86,6 +86,11 @@ def test_the_stored_help_is_up_to_date():
     assert (ROOT / "ddjax/cli/help.json").read_text("utf-8") == text, "run docs/generate_reference.py"
 
 
+def test_the_keywords_for_editors_are_up_to_date():
+    text = runpy.run_path(str(ROOT / "docs/generate_reference.py"))["keywords_file"]()
+    assert (ROOT / "ddjax/api/keywords.py").read_text("utf-8") == text, "run docs/generate_reference.py"
+
+
 def test_the_gallery_has_every_example():
     text = (ROOT / "docs/examples.md").read_text("utf-8")
     for script in ROOT.glob("examples/*.py"):
@@ -113,7 +118,7 @@ def test_the_reference_has_every_public_function():
     parts = [entry.build for registry in (ALGORITHMS, MIXERS, COMPRESSORS) for entry in entries(registry)]
     # A builder that only parses its arguments is private, and the reference shows the function that it calls.
     public = [part for part in parts if not part.__name__.startswith("_")]
-    assert {f"::: {part.__module__}.{part.__name__}" for part in public} <= lines
+    assert {part.__name__ for part in public} <= shown
 
 
 @pytest.mark.parametrize(

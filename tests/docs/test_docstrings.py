@@ -45,6 +45,24 @@ DESCRIBED |= {
     f"{each.__module__}.{each.__name__}": each
     for each in (Group, LossTerm, Population, Simulation, ddjax.DeviceLoss, ddjax.convergence)
 }
+THEORY = """
+import jax
+import numpy as np
+import optax
+
+import ddjax
+from ddjax.theory import convergence, examination, least_squares, least_squares_rates, rates
+from ddjax.theory.membership import epsilon_bound, evaluate_attack, largest_epsilon
+
+topology = ddjax.build_topology("ring", 4)
+matrix = topology.matrices[0].toarray()
+dataset = ddjax.load_dataset("synthetic_regression:3", devices=4, train=200)
+problem = ddjax.make_problem(dataset, topology.network)
+model = ddjax.build_model("linear", (3,), 1)
+learner = ddjax.supervised_learner(model, optax.sgd(0.1), task=ddjax.learning.REGRESSION)
+population = ddjax.Population([ddjax.Group(learner, 4)], batch_size=0)
+equations = least_squares.normal_equations(problem, outputs=1)
+"""  # has no page
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 
 
@@ -58,7 +76,7 @@ def start(package):
         else None
     )
     names = {"ddjax": ddjax}
-    exec(block[1] if block else "", names)
+    exec(THEORY if package == "theory" else block[1] if block else "", names)
     return names
 
 

@@ -38,9 +38,9 @@ from ddjax.cli.flags import included_files, parse_command_line
 from ddjax.cli.plots import PlotSettings
 from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.resolution import check_settings
+from ddjax.settings.extensions import include_files
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.resolution import check_settings
 from ddjax.studies.settings import study_fields
 
 WITH_STEPS = [page for page in MANUAL if any(steps(page))]

@@ -16,10 +16,10 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.cli import advise, convergence, plots, report
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, add_setting, build
-from ddjax.experiments.options import extensions
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.parameters import ADDED_SETTINGS
 from ddjax.mixing import MIXERS
+from ddjax.settings import extensions
+from ddjax.settings.extensions import include_files
+from ddjax.settings.parameters import ADDED_SETTINGS
 from ddjax.sweeps.plan import hashed_run_name, sweep_fields
 
 FILE = """

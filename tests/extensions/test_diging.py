@@ -6,8 +6,8 @@ import pytest
 from testlib.pooled import distance, regression
 
 import ddjax
-from ddjax.experiments.options.extensions import include_files
 from ddjax.mixing import MIXERS
+from ddjax.settings.extensions import include_files
 
 FILE = Path(__file__).with_name("diging.py")
 

@@ -17,11 +17,11 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.extensions import include_files
-from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.mixing import MIXERS
 from ddjax.networks import as_network, build_topology
 from ddjax.registry import atomic_registration
+from ddjax.settings.extensions import include_files
+from ddjax.settings.resolution import resolve_settings
 from ddjax.testing import check_algorithm, check_mixer
 
 HERE = Path(__file__).parent

@@ -20,9 +20,9 @@ from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.api.translation import read_keywords
 from ddjax.experiments import Settings, add_setting, build
-from ddjax.experiments.options import resolution
 from ddjax.mixing import MIXERS, MixerEntry
 from ddjax.registry import Parameter
+from ddjax.settings import resolution
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "learning_rate": 0.1}
 # On ½ ‖θ − θ*‖², a gradient step of size η multiplies the distance by 1 − η.
@@ -206,7 +206,7 @@ def test_tracing_a_method_does_not_start_jax():
     program = """
 import jax, ddjax
 from ddjax.experiments import Settings
-from ddjax.experiments.options.resolution import resolve_settings
+from ddjax.settings.resolution import resolve_settings
 
 @ddjax.method
 def mine(s, net, step_size):

@@ -11,8 +11,8 @@ from testlib.small import jit
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.measurements import MEASUREMENTS
 from ddjax.models import build_model
+from ddjax.settings.measurements import MEASUREMENTS
 
 TOKENS = np.array([[3, 4, 5, 0, 0], [9, 8, 7, 6, 5], [2, 0, 0, 0, 0]], np.int32)
 LAST, VOCABULARY = np.array([1, 2, 9], np.int32), 10

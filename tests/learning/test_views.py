@@ -8,8 +8,8 @@ from testlib.commands import call, rows, settings
 
 import ddjax
 from ddjax.data import Dataset
+from ddjax.descriptions.overview import data_lines
 from ddjax.experiments import build
-from ddjax.experiments.overview import data_lines
 from ddjax.learning import tasks
 from ddjax.models import build_model
 

@@ -10,15 +10,15 @@ from testlib.small import close, compressor, jit, one_round
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.options.identity import identify
-from ddjax.experiments.options.titles import legend_title
+from ddjax.experiments.weaknesses import describe_weaknesses
+from ddjax.hashing.identity import identify
 from ddjax.mixing import COMPRESSORS, Compressor, compression
 from ddjax.mixing.base import compress_messages, compressed_bytes, compute_variance
 from ddjax.mixing.compression import require_contraction
 from ddjax.mixing.per_layer import per_layer
 from ddjax.networks import Faulty
 from ddjax.registry import Entry
+from ddjax.settings.titles import legend_title
 from ddjax.stacked import mark_statistics
 
 KEY = jax.random.key(0)
@@ -229,9 +229,7 @@ def test_a_kernel_of_flax_costs_what_its_matrix_of_inputs_and_outputs_costs(laye
 )
 def test_a_copy_of_a_compressor_keeps_its_declarations(spec):
     def list_properties(compressor):
-        variance = compression.get_variance(compressor)
-        readers = compression.shrinks_messages, compression.is_entrywise, compression.is_for_classes
-        return variance and variance(9), *(read(compressor) for read in readers)
+        return compressor.variance and compressor.variance(9), *compressor[2:7]
 
     built = COMPRESSORS.parse(spec).build()
     assert any(list_properties(built))

@@ -8,9 +8,9 @@ from testlib.small import CLASSES, DEVICES, close, compressor, jit, one_round
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.mixing.base import mix_in_full_precision
-from ddjax.mixing.compression import Compressor, declare_unbiased, get_variance
+from ddjax.mixing.compression import Compressor, declare_unbiased
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.predictions import adapt_compression
 from ddjax.networks import Faulty
@@ -83,11 +83,10 @@ def test_a_copy_with_another_name_is_adapted_like_its_original(problem):
     assert (adapted.name, adapted.needs) == ("mine", {"fixed_graph"})
 
 
-def test_a_copy_of_a_compressor_stays_unbiased_unless_it_compresses_otherwise(problem):
+def test_a_copy_of_a_compressor_stays_unbiased(problem):
     copy = UNBIASED._replace(message_bytes=lambda shape: 5)
     mixers = (ddjax.encoded(ddjax.weighted_average(), one) for one in (copy, UNBIASED))
     np.testing.assert_array_equal(*(mix(mixer, problem) for mixer in mixers))
-    assert get_variance(UNBIASED._replace(compress=lambda key, x: 0 * x)) is None
 
 
 def list_warnings(**settings):

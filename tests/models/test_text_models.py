@@ -12,7 +12,7 @@ from flax import nnx
 from ddjax.errors import InputError
 from ddjax.models import build_model
 from ddjax.models.ngrams import BUCKETS, hashed_ngrams, mark_words
-from ddjax.models.views import view_range, view_shape
+from ddjax.models.views import FeatureView
 
 TOKENS = np.array([[3, 5, 3, 0, 0], [5, 3, 3, 7, 9], [0, 0, 0, 0, 0]])
 
@@ -80,15 +80,15 @@ def test_what_takes_no_token_ids_says_what_does():
 @pytest.mark.parametrize(("shape", "views"), [((7,), 3), ((6, 8), 2), ((6, 9, 3), 4)])
 def test_views_cover_the_columns_once(shape, views):
     axis = 0 if len(shape) == 1 else 1
-    ranges = [view_range(shape, number, views) for number in range(views)]
+    ranges = [FeatureView(number, views).find_range(shape) for number in range(views)]
     assert [column for begin, end in ranges for column in range(begin, end)] == list(range(shape[axis]))
     x = jax.random.normal(jax.random.key(0), (2, *shape))
     for number, (begin, end) in enumerate(ranges):
-        assert view_shape(shape, number, views)[axis] == end - begin
+        assert FeatureView(number, views).cut_shape(shape)[axis] == end - begin
         seen = build_model("linear", shape, 3, view=(number, views))(nnx.Rngs(0))
         other = jax.lax.dynamic_update_slice_in_dim(
             100 * x, jax.lax.slice_in_dim(x, begin, end, axis=axis + 1), begin, axis + 1
         )
         np.testing.assert_allclose(seen(other), seen(x), rtol=1e-6)
     with pytest.raises(InputError, match="feature views need at least as many columns"):
-        view_range(shape, 0, 10)
+        FeatureView(0, 10).find_range(shape)

@@ -12,9 +12,9 @@ from flax import nnx
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.experiments.options.extensions import include_files
 from ddjax.models import build_model, parse_models
 from ddjax.networks import build_topology
+from ddjax.settings.extensions import include_files
 
 EXTENSION = Path(__file__).parent.parent / "extensions" / "tiny_transformer.py"
 DEVICES = 8

@@ -7,11 +7,11 @@ import pytest
 from flax import nnx
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.extensions import include_files
 from ddjax.models import MODELS, build_model
 from ddjax.models.modules import module_entry
 from ddjax.models.parameters import by_name
 from ddjax.models.pytorch.values import OPERATIONS, to_torch_order
+from ddjax.settings.extensions import include_files
 
 torch = pytest.importorskip("torch")
 nn, F = torch.nn, torch.nn.functional

@@ -12,9 +12,9 @@ import scipy.io
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.experiments.options.objects import ObjectNames
 from ddjax.networks import build_topology, mixing_matrix
 from ddjax.networks.node_counts import count_nodes
+from ddjax.settings.objects import ObjectNames
 
 GRAPH = nx.random_regular_graph(3, 8, seed=1)
 WEIGHTS = mixing_matrix(GRAPH).toarray()

@@ -12,11 +12,11 @@ from testlib.small import CLASSES, close, compressor, jit, make_learners, one_ro
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory
-from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.mixing import MIXERS
 from ddjax.networks import Links, NetworkRound, as_network, build_graph, build_topology, mixing_matrix
 from ddjax.networks.matrices import Dense
 from ddjax.networks.topology import is_sparse
+from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation import accounting
 from ddjax.types import Traffic
 

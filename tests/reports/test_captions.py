@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 import ddjax
-from ddjax.experiments.options.conditions import find_withheld
+from ddjax.settings.conditions import find_withheld
 
 TINY = {"models": "linear", "devices": 4, "rounds": 2, "host_devices": 1}
 

@@ -6,8 +6,8 @@ from testlib.released_files import copied
 
 from ddjax.cli import plots
 from ddjax.errors import InputError
-from ddjax.experiments.figures import run_figures
-from ddjax.experiments.storage.costs import recompute_simulated_costs
+from ddjax.figures import run_figures
+from ddjax.storage.costs import recompute_simulated_costs
 
 
 @pytest.mark.slow

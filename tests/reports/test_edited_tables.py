@@ -10,8 +10,8 @@ import pytest
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
-from ddjax.experiments.formatting.scores import find_direction
 from ddjax.reports.record import RunRecord, attach_record, make_record
+from ddjax.simulation.summaries import find_direction
 
 
 def sweep(level, algorithm="dsgd", seeds=(0, 1, 2), **settings):

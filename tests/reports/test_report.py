@@ -17,7 +17,7 @@ from testlib.made_up_sweep import CURVES, DIVERGED, FAILED, SIZES, accuracy, cal
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings
-from ddjax.experiments.figures import line_figure
+from ddjax.figures import line_figure
 from ddjax.reports import alone, curves, notes, read, tables
 from ddjax.theory.rates import confidence_interval
 from ddjax.version import REVISION

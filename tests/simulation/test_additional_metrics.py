@@ -8,8 +8,8 @@ from sklearn import metrics
 
 from ddjax.errors import InputError
 from ddjax.experiments.after_training.decisions import confusion_counts, f1_macro, roc_auc
-from ddjax.experiments.figures.confusion_figure import render_confusion_matrix
-from ddjax.experiments.options.measurements import MEASUREMENTS
+from ddjax.figures.confusion_figure import render_confusion_matrix
+from ddjax.settings.measurements import MEASUREMENTS
 from ddjax.simulation.metrics import Measures, additional_scores, class_weights
 
 HOLDERS = np.repeat([0, 1, 3, 4], [30, 12, 1, 20])  # device 2 has no examples of its own, and device 4 lies

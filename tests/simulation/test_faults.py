@@ -19,13 +19,13 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.cli.console import print_overview
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.resolution import resolve_settings
 from ddjax.learning import draw_without_replacement, round_keys
 from ddjax.mixing import ATTACKS
 from ddjax.mixing.server import make_server_receiver
 from ddjax.models import MODELS, ModelEntry
 from ddjax.networks import Faulty, as_network, build_topology, check_network
 from ddjax.networks.faults import draw_rates
+from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation.accounting import count_bytes
 from ddjax.simulation.faults import with_faults
 from ddjax.types import Algorithm, Info, Traffic

@@ -22,8 +22,8 @@ from testlib.commands import sweep as call
 import ddjax
 from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import records
+from ddjax.settings.settings import Settings
+from ddjax.storage import records
 from ddjax.sweeps import cluster, pool, worker
 from ddjax.sweeps.cells import failed_outcome
 

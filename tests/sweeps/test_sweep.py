@@ -22,12 +22,12 @@ from testlib.released_files import remove_checksums
 import ddjax
 from ddjax.experiments import build
 from ddjax.experiments.construction import experiment
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings
-from ddjax.experiments.storage import files as files_module
-from ddjax.experiments.storage.files import unescape_formula
-from ddjax.experiments.storage.scalars import Scalars
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.settings import Settings
+from ddjax.storage import files as files_module
+from ddjax.storage.files import unescape_formula
+from ddjax.storage.scalars import Scalars
 from ddjax.sweeps import estimates, tables
 
 pytestmark = pytest.mark.usefixtures("reused_programs")

@@ -12,7 +12,7 @@ from ddjax.cli import sweep as sweeps
 from ddjax.cli import train
 from ddjax.cli.flags import parse_command_line
 from ddjax.experiments import Settings
-from ddjax.experiments.options.parameters import setting_fields
+from ddjax.settings.parameters import setting_fields
 from ddjax.sweeps.course import plan_from_command_line
 from ddjax.sweeps.plan import SweepSettings, list_fields
 

@@ -11,8 +11,8 @@ import signal
 import sys
 
 from ddjax.cli import progress, train
-from ddjax.experiments import training
-from ddjax.experiments.storage.run_folder import RunFolder
+from ddjax.storage.run_folder import RunFolder
+from ddjax.training import single_run as training
 
 gc.freeze()  # as the command does after its imports
 draw, build, add = training._draw, training.build_experiment, RunFolder.add

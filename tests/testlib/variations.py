@@ -17,10 +17,10 @@ from jax.interpreters import partial_eval
 from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.parameters import list_shipped_fields
-from ddjax.experiments.options.resolution import check_settings
 from ddjax.models import by_name
+from ddjax.settings.measurements import enabled_measurements
+from ddjax.settings.parameters import list_shipped_fields
+from ddjax.settings.resolution import check_settings
 from testlib.refusals import check_refusal
 from testlib.tiny_runs import FILES, SMALL_MODEL, base_settings, draw_images
 

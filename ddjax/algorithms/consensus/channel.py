@@ -9,7 +9,7 @@ from ddjax.algorithms.consensus import gathering
 from ddjax.algorithms.consensus.rule import ConsensusRule
 from ddjax.errors import InputError
 from ddjax.mixing.byzantine import Attack, PerReceiverAttack, with_byzantine
-from ddjax.mixing.compression import is_for_classes, restrict_to_classes
+from ddjax.mixing.compression import restrict_to_classes
 from ddjax.mixing.layers import Layer, find_layer, replace_layer
 from ddjax.mixing.messages import price_mixing
 from ddjax.types import Mixer, Traffic
@@ -51,7 +51,7 @@ def make_channel(rule: ConsensusRule, mixer: Mixer, bounds: tuple[float, float],
 
     def spare_other_widths(layer: Layer) -> Mixer:
         (compressor,) = layer.arguments
-        if not is_for_classes(compressor):
+        if not compressor.is_for_classes:
             return layer.mixer
         return layer.wrap(layer.inner, restrict_to_classes(compressor, classes))
 

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.errors import InputError
-from ddjax.mixing.compression import Compressor, get_variance, waive_contraction
+from ddjax.mixing.compression import Compressor, waive_contraction
 from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.messages import MASK, ROW, WHOLE, Message, Price, encode_message, price_message
 from ddjax.mixing.predictions import ANSWER_BITS, choose_answer_compressor
@@ -134,7 +134,7 @@ def _find_compressor(mixer: Mixer) -> Compressor | None:
 
 def _choose_compressor(mixer: Mixer, array: SentArray) -> Compressor | None:
     compressor = _find_compressor(mixer)
-    if compressor and array.is_answer and get_variance(compressor):
+    if compressor and array.is_answer and compressor.variance:
         return choose_answer_compressor(compressor, array.width)
     return compressor
 

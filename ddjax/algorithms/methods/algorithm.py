@@ -143,7 +143,7 @@ class Outline(NamedTuple):
 
 def find_outline(algorithm: Algorithm, problem: Problem) -> Outline | None:
     """Return the outline of a method on a problem, or `None` for another algorithm."""
-    inspect = algorithm.extras.get("_outline")
+    inspect = algorithm.outline_method
     return inspect(problem) if inspect else None
 
 
@@ -243,8 +243,10 @@ def build_method(
     def list_messages(problem: Problem) -> Traffic:
         return as_traffic(inspect(problem).messages)
 
-    extras = {"_outline": inspect, "_messages": list_messages}
-    return Algorithm(init, round, predict, lambda problem: list_sizes(list_messages(problem)), check, extras)
+    def message_bytes(problem: Problem) -> Traffic:
+        return list_sizes(list_messages(problem))
+
+    return Algorithm(init, round, predict, message_bytes, check, list_messages=list_messages, outline_method=inspect)
 
 
 def _start_in_first_round(method: Method, state: State, x: jax.Array, net: Operations) -> dict[str, jax.Array]:

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.registry import ALGORITHMS
-from ddjax.mixing.compression import COMPRESSORS, shrinks_messages
+from ddjax.mixing.compression import COMPRESSORS
 from ddjax.registry import Parameter
 
 
@@ -153,7 +153,7 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
 
 def _warn_of_biased_lead(run: Any) -> str:
     spec = run.resolved.settings.compressor
-    if not shrinks_messages(COMPRESSORS.parse(spec).build()):
+    if not COMPRESSORS.parse(spec).build().shrinks:
         return ""
     return f"lead needs an unbiased compressor, and usually diverges with {spec}; use bits:4, or --algorithm=beer"
 

@@ -20,7 +20,6 @@ from ddjax.learning.penalties import soft_threshold
 from ddjax.mixing.base import compute_variance
 from ddjax.mixing.compression import COMPRESSORS, Compressor
 from ddjax.mixing.messages import WHOLE, Message, encode_message
-from ddjax.mixing.per_layer import get_view
 from ddjax.stacked import fill_outside, replicate_tree, stacked_bytes
 from ddjax.types import PyTree, working_dtype
 
@@ -331,7 +330,7 @@ class Operations:
 
     def _compress_rows(self, compressor: Compressor, key: jax.Array, rows: jax.Array) -> tuple[jax.Array, int]:
         """Return the decoded messages `rows`, and the bytes of each."""
-        has_layers = get_view(compressor) and rows.shape[1:] == self._shape[1:]
+        has_layers = compressor.view and rows.shape[1:] == self._shape[1:]
         layers = self.to_layers(rows) if has_layers else rows.reshape(len(rows), *rows.shape[1:] or (1,))
         decoded, price = encode_message(compressor, key, layers)
         return self.from_layers(decoded) if has_layers else decoded, price.sizes[WHOLE]
@@ -481,7 +480,7 @@ class Operations:
             if array is x and compressor:
                 content = message.content
                 shape = array.shape[1:] if is_by_device else array.shape
-                if get_view(compressor) and len(shape) > 1:  # layers of the same size may differ in their bytes
+                if compressor.view and len(shape) > 1:  # layers of the same size may differ in their bytes
                     content += f"{_OF_SHAPE}{[*shape]}"
                 return Message(length, content, compressor=name)
         return message

@@ -16,7 +16,7 @@ from ddjax.algorithms.protocols.sending import EARLY_MESSAGES, Initializer
 from ddjax.algorithms.protocols.setup import Setup
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys, round_keys
-from ddjax.mixing.compression import Compressor, get_variance
+from ddjax.mixing.compression import Compressor
 from ddjax.mixing.messages import Message, list_sizes
 from ddjax.stacked import tree_shapes
 from ddjax.types import INVALID_TARGETS, Algorithm, DevicesState, Info, Problem, Traffic
@@ -126,10 +126,11 @@ def build_protocol(
         lambda state, x: population.predict(state.devices, x),
         lambda problem: list_sizes(list_messages(problem, setup.needs_checks)),
         check_all,
-        {"shared": tuple(shared), "_messages": list_messages},
+        {"shared": tuple(shared)},
+        list_messages=list_messages,
     )
 
 
 def _is_lossy(compressor: Compressor | None) -> bool:
-    variance = compressor and get_variance(compressor)
+    variance = compressor and compressor.variance
     return bool(variance(2) if variance else compressor)

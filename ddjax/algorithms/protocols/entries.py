@@ -191,4 +191,4 @@ def _build_algorithm(
         group = _server.groups[0]._replace(size=population.size)
         return predict_groups([GroupModels(group, get_server_model(state), is_shared=True)], x)
 
-    return algorithm._replace(predict=predict, extras={**algorithm.extras, "_server_model": get_server_model})
+    return algorithm._replace(predict=predict, server_model=get_server_model)

@@ -5,7 +5,7 @@ import dataclasses
 import jax
 
 from ddjax.learning import Population
-from ddjax.mixing.compression import Compressor, apply_per_position, is_for_classes, restrict_to_classes
+from ddjax.mixing.compression import Compressor, apply_per_position, restrict_to_classes
 from ddjax.types import Mixer, Problem, PyTree
 
 
@@ -44,7 +44,7 @@ class Setup:
 
     def fit_to_outputs(self, compressor: Compressor, problem: Problem) -> Compressor:
         """Let a compressor for classes treat each position on its own, and leave other arrays as they are."""
-        if not is_for_classes(compressor):
+        if not compressor.is_for_classes:
             return compressor
         by_position = apply_per_position(compressor, self.population.groups[0].learner.task.width)
         return restrict_to_classes(by_position, self.population.outputs_count(problem))

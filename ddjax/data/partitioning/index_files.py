@@ -14,8 +14,8 @@ import numpy as np
 
 from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.errors import InputError, missing_file_error
-from ddjax.phrases import format_count
-from ddjax.text_files import LARGEST, check_not_special_file, read_content, read_text
+from ddjax.text.files import LARGEST, check_not_special_file, read_content, read_text
+from ddjax.text.phrases import format_count
 
 
 def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:

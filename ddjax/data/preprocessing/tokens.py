@@ -14,7 +14,7 @@ from ddjax.data.limits import check_memory
 from ddjax.data.registry import ReadOptions
 from ddjax.errors import InputError
 from ddjax.models.hub import load_pretrained
-from ddjax.phrases import format_count
+from ddjax.text.phrases import format_count
 
 VOCABULARY = 4096  # number of ids; 0 stands for no word
 DEFAULT_LENGTH = 64  # tokens, for models whose cost or whose parameters grow with the length

@@ -37,7 +37,7 @@ from ddjax.data.tabular.table import Table, make_table, match_ignoring_case, nam
 from ddjax.data.texts import decode_utf8, no_text, unify_spellings
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
-from ddjax.phrases import format_count
+from ddjax.text.phrases import format_count
 
 _TEXT_FILES = {"documents": "texts", "signals": "signals"}  # key of `Inputs` → medium
 _UNSCALED = {"how": "none"}

@@ -7,7 +7,7 @@ from ddjax.data.limits import check_memory
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import Table, innermost_type, is_string, make_table, parse_column_names
 from ddjax.errors import InputError, missing_file_error
-from ddjax.text_files import LARGEST
+from ddjax.text.files import LARGEST
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -14,8 +14,8 @@ from ddjax.data.readers.csv_rows import LINE_END, Body, check_quotes, find_stray
 from ddjax.data.tabular.table import Table, encode_texts, make_table, name_by_position, parse_position
 from ddjax.data.texts import clean_text, read_numbers
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
-from ddjax.text_files import read_utf8
+from ddjax.text.files import read_utf8
+from ddjax.text.phrases import format_count
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -5,10 +5,10 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 
-from ddjax.commands import quote
 from ddjax.data.labels import join_names
 from ddjax.data.patterns import compile_pattern
 from ddjax.data.readers.files import Parts
+from ddjax.text.commands import quote
 
 _SEPARATOR = re.compile(r"([-_. ]+)")
 

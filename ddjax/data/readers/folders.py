@@ -27,7 +27,7 @@ from ddjax.data.readers.tables import open_label_tables, open_tables
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import Table, parse_position
 from ddjax.errors import InputError
-from ddjax.text_files import first_lines
+from ddjax.text.files import first_lines
 
 _TARGET = "class"
 _MOST_LISTS = 20  # more text files than this belong to single examples

@@ -10,7 +10,7 @@ from functools import cache
 from pathlib import Path
 
 from ddjax.data.readers.csv_layouts import has_columns
-from ddjax.text_files import COMPRESSED_SUFFIXES, first_characters, first_lines
+from ddjax.text.files import COMPRESSED_SUFFIXES, first_characters, first_lines
 
 # Suffix → format. The reader of CSV says what is wrong with archives and workbooks.
 SUFFIXES = {

@@ -10,8 +10,8 @@ from ddjax.data.readers.memory import TABLE_USES
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import make_table
 from ddjax.errors import InputError
-from ddjax.phrases import install_hint
 from ddjax.registry import Argument
+from ddjax.text.phrases import install_hint
 
 
 def read_hub(request: ReadOptions, name: str) -> Dataset:

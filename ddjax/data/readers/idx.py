@@ -13,7 +13,7 @@ from ddjax.data.readers.files import DataFile, open_files
 from ddjax.data.readers.formats import detect_format
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError
-from ddjax.text_files import read_content
+from ddjax.text.files import read_content
 
 _DTYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 

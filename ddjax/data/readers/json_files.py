@@ -15,7 +15,7 @@ from ddjax.data.readers.arrow_files import shrink_lists
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import Part, Table, concatenate_tables, make_table, parse_column_names
 from ddjax.errors import InputError
-from ddjax.text_files import read_utf8
+from ddjax.text.files import read_utf8
 
 if TYPE_CHECKING:
     import pyarrow as pa

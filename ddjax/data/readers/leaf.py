@@ -19,7 +19,7 @@ from ddjax.data.readers.formats import detect_format, format_by_name
 from ddjax.data.readers.json_files import read_json_content
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
+from ddjax.text.phrases import format_count
 
 
 def read_leaf(request: ReadOptions, path: str) -> Dataset:

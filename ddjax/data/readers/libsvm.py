@@ -14,8 +14,8 @@ from ddjax.data.readers.formats import is_libsvm
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.sparse import SparseRows, resolve_sparse
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
-from ddjax.text_files import COMPRESSED_SUFFIXES, read_utf8
+from ddjax.text.files import COMPRESSED_SUFFIXES, read_utf8
+from ddjax.text.phrases import format_count
 from ddjax.types import working_dtype
 
 

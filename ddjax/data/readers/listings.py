@@ -15,7 +15,7 @@ from ddjax.data.readers.signal_files import are_signals
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import Part, Table
 from ddjax.errors import InputError
-from ddjax.ordering import sort_names
+from ddjax.text.ordering import sort_names
 
 
 class Listing(NamedTuple):

@@ -25,8 +25,8 @@ from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.table import Table, match_ignoring_case
 from ddjax.data.texts import read_numbers
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.phrases import format_count
-from ddjax.text_files import read_content
+from ddjax.text.files import read_content
+from ddjax.text.phrases import format_count
 
 Fields = Mapping[Parts, Mapping[str, str]]  # file → name of a field → its value
 _LONGEST_SIGNAL = 10  # steps, per file of the dataset; fewer files of that length are more likely tables

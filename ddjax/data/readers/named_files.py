@@ -18,7 +18,7 @@ from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.rearranging import find_split_column, list_reserved_columns, merge_one_hot_labels
 from ddjax.data.tabular.table import Table, is_string, match_ignoring_case
 from ddjax.errors import InputError
-from ddjax.text_files import read_text
+from ddjax.text.files import read_text
 
 _SAMPLE = 20  # rows by which a column of names is recognized
 _TABLE_FOLDER = re.compile(r"meta.*|annotations?|labels?|lists?|splits?|csvs?|tables?", re.IGNORECASE)

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from ddjax.errors import InputError
-from ddjax.text_files import first_lines
+from ddjax.text.files import first_lines
 
 _NUMBER = re.compile(r"[-+]?(\d+[.,]?\d*|\.\d+)(e[-+]?\d+)?", re.IGNORECASE)
 _PROBED_LINES = 10

@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ddjax.commands import quote
 from ddjax.data.labels import join_names
 from ddjax.data.limits import check_memory
 from ddjax.data.preprocessing.parallel import map_files
@@ -22,8 +21,9 @@ from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import is_unnamed, name_by_position, parse_column_names
 from ddjax.data.texts import clean_text, no_text, quote_text, read_numbers
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.phrases import format_count
-from ddjax.text_files import first_lines, read_text
+from ddjax.text.commands import quote
+from ddjax.text.files import first_lines, read_text
+from ddjax.text.phrases import format_count
 
 _PROBED_FILES = 5
 _COMMENT = re.compile(r"^[ \t]*#(?!N/A|NV\b|[A-Z/0]+[!?]).*", re.MULTILINE)  # but no error of a spreadsheet

@@ -24,7 +24,7 @@ from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
 from ddjax.data.tabular.rearranging import drop_repeated_files
 from ddjax.data.tabular.table import Table, concatenate_tables, make_table
 from ddjax.errors import InputError
-from ddjax.text_files import read_text
+from ddjax.text.files import read_text
 
 
 def read_csv(

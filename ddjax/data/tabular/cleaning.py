@@ -4,13 +4,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
-from ddjax.commands import quote
 from ddjax.data.dataset import Column
 from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.preprocessing.sentinels import Sentinel, describe_sentinels, find_sentinels
 from ddjax.data.tabular.columns import ParsedColumn
 from ddjax.data.texts import Numbers, unify_spellings
-from ddjax.phrases import format_count
+from ddjax.text.commands import quote
+from ddjax.text.phrases import format_count
 
 
 def clean_columns(

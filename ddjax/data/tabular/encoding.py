@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ddjax.commands import quote
 from ddjax.data.dataset import Column
 from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.readers.formats import find_medium
@@ -16,7 +15,8 @@ from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_string
 from ddjax.data.texts import Texts, fold_spellings, no_text, quote_text, read_numbers
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
+from ddjax.text.commands import quote
+from ddjax.text.phrases import format_count
 
 _LARGEST = 1e100  # far below 1e154, beyond which squares are infinite
 _BLOCK_NUMBERS = 2**17  # that are transposed at a time, within the cache

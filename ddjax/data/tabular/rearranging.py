@@ -7,7 +7,6 @@ from functools import partial
 
 import numpy as np
 
-from ddjax.commands import quote
 from ddjax.data.copies import find_copies
 from ddjax.data.examples import Splits, interpret_split
 from ddjax.data.labels import join_names
@@ -16,6 +15,7 @@ from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.table import Table, find_column, find_target_column, is_number, is_string, parse_column_names
 from ddjax.data.texts import read_numbers
 from ddjax.errors import InputError
+from ddjax.text.commands import quote
 
 _SPLIT_COLUMN = re.compile(r"split|(sub|data.?)?sets?$|usage|partition", re.IGNORECASE)
 _MOST_SPLITS = 6

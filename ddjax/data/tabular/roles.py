@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-from ddjax.commands import quote
 from ddjax.data.labels import NEXT_TOKEN, join_names
 from ddjax.data.registry import ReadOptions
 from ddjax.data.tabular.columns import MAX_CATEGORIES, parse_columns
@@ -17,6 +16,7 @@ from ddjax.data.tabular.table import (
     parse_column_names,
 )
 from ddjax.errors import InputError
+from ddjax.text.commands import quote
 
 
 class Roles(NamedTuple):

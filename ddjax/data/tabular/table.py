@@ -12,7 +12,7 @@ import numpy as np
 from ddjax.data.labels import join_names
 from ddjax.data.texts import Texts, clean_text
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.phrases import format_count
+from ddjax.text.phrases import format_count
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -14,12 +14,12 @@ from ddjax.backend import sharding
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.experiments.after_training.canaries import canary_epsilon_bound, count_canaries
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.options.measurements import MEASUREMENTS, Measure, Measurement
-from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import CLASSIFICATION, Population, Task, infer_task
 from ddjax.learning.proxy import get_proxies, proxy_population
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.reference_phase import distill_on_reference, soft_cross_entropy
+from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
+from ddjax.settings.resolution import ResolvedSettings
 from ddjax.simulation import Evaluation, Simulation
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.theory.membership import Audit, evaluate_attack, largest_epsilon

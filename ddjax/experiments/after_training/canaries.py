@@ -5,9 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import CLASSIFICATION, Population
 from ddjax.learning.reference_phase import map_devices
+from ddjax.settings.settings import Settings
 from ddjax.simulation import Simulation
 from ddjax.theory.membership import evaluate_attack
 from ddjax.types import Device, Learner, Problem

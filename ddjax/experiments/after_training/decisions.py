@@ -12,11 +12,11 @@ from ddjax.backend import sharding
 from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.formatting.scores import ADDITIONAL_METRICS, drop_nan, mean_and_worst
-from ddjax.experiments.options.measurements import MEASUREMENTS, Measurement
 from ddjax.learning.prediction import GroupModels, find_models, predict_groups
+from ddjax.settings.measurements import MEASUREMENTS, Measurement
 from ddjax.simulation import Evaluation
 from ddjax.simulation.blocks import Predict, divide_devices, map_examples
+from ddjax.simulation.summaries import ADDITIONAL_METRICS, drop_nan, mean_and_worst
 from ddjax.types import Algorithm, Problem
 
 # `(y [M], one value per example [M], number of classes) → score` of one device.

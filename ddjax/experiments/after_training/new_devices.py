@@ -14,15 +14,15 @@ from ddjax.data.partitioning.holdings import count_new_devices
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups
-from ddjax.experiments.formatting.scores import format_score
-from ddjax.experiments.options.measurements import MEASUREMENTS, Measure, Measurement
-from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import CLASSIFICATION, Population, draw_without_replacement, infer_task, round_keys
 from ddjax.learning.proxy import get_proxies, proxy_population
 from ddjax.learning.reference_phase import map_devices, soft_cross_entropy
+from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
+from ddjax.settings.resolution import ResolvedSettings
 from ddjax.simulation import Evaluation, Simulation
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.simulation.metrics import score_local_test_sets
+from ddjax.simulation.summaries import format_score
 from ddjax.types import Device, Learner, Problem, working_dtype
 
 # `([N, …]) → [M, …]`, the means over the neighbours of each of the `M` new devices.

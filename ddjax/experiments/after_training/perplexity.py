@@ -11,10 +11,10 @@ import numpy as np
 from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.formatting.scores import drop_nan
-from ddjax.experiments.options.measurements import MEASUREMENTS, Measure, Measurement
+from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
 from ddjax.simulation import Evaluation
 from ddjax.simulation.blocks import Predict, divide_devices
+from ddjax.simulation.summaries import drop_nan
 from ddjax.types import Algorithm, Problem
 
 

@@ -7,12 +7,12 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.formatting.scores import drop_nan, format_score, score_statistics
-from ddjax.experiments.options.measurements import MEASUREMENTS, Measure, Measurement
-from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import TASKS
+from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
+from ddjax.settings.resolution import ResolvedSettings
 from ddjax.simulation import Evaluation
 from ddjax.simulation.personal import check_has_models, evaluate_personalized
+from ddjax.simulation.summaries import drop_nan, format_score, score_statistics
 
 
 def _measure_personalized(run: Experiment, state: Any, last: Evaluation) -> np.ndarray:

@@ -7,9 +7,9 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning.dataflow import only_compares_inputs
 from ddjax.models.build import Constructor
+from ddjax.settings.settings import Settings
 from ddjax.types import Problem
 
 

@@ -28,16 +28,16 @@ from ddjax.backend.unstable import open_program
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction.capacity import check_and_describe_memory
 from ddjax.experiments.construction.inputs import device_groups
-from ddjax.experiments.formatting.units import format_duration, format_number
-from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import select_fields
 from ddjax.learning import Population
 from ddjax.learning.population import find_training_chunk
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.networks import Cycle, Dense, Faulty, Links
-from ddjax.phrases import format_count
+from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.settings import select_fields
 from ddjax.simulation import Simulation
+from ddjax.text.phrases import format_count
+from ddjax.text.units import format_duration, format_number
 from ddjax.version import __version__
 
 STRATEGIES = select_fields(lambda field: field.is_strategy).keys()

@@ -4,10 +4,10 @@ from typing import Any
 
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.inputs import DeviceGroup
-from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
 from ddjax.registry import bound_objects
+from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.settings import Settings
 from ddjax.types import Algorithm, Problem
 
 

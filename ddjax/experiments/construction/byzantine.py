@@ -8,10 +8,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import CLASSIFICATION, draw_without_replacement, infer_task
 from ddjax.mixing.byzantine import ATTACKS, Attack, adapt_to_soft_decisions, with_byzantine
 from ddjax.mixing.server import make_server_receiver
+from ddjax.settings.settings import Settings
 from ddjax.types import Mixer, Problem
 
 

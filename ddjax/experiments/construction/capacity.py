@@ -16,10 +16,10 @@ from ddjax.data import Dataset, find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory, inputs
 from ddjax.experiments.construction.inputs import DeviceGroup
-from ddjax.experiments.formatting.units import format_bytes
-from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.networks import Topology
+from ddjax.settings.resolution import ResolvedSettings
 from ddjax.simulation import Simulation, memory
+from ddjax.text.units import format_bytes
 from ddjax.types import Problem
 
 # A smaller dataset is generated within seconds, so the later check in `check_and_describe_memory` comes early enough.

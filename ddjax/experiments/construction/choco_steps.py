@@ -14,14 +14,13 @@ import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments.construction.factory import Hyperparameters, for_parameters
-from ddjax.experiments.options.resolution import ResolvedSettings, resolve_settings
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
-from ddjax.mixing.compression import read_declarations
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
+from ddjax.settings.resolution import ResolvedSettings, resolve_settings
+from ddjax.settings.settings import Settings
 from ddjax.types import Problem, PyTree, working_dtype
 
 _PROBED_NUMBERS = 2**18
@@ -91,7 +90,7 @@ def estimate_slack(settings: Settings, exchanges: float) -> float:
     excite all the others, and that takes a number of exchanges in inverse proportion to the excess.
     """
     compressor = _build_compressor("parameters", settings.compressor)
-    if not read_declarations(compressor).is_low_rank:
+    if not compressor.is_low_rank:
         return 0.0
     return _TOLERATED_EXCESS / max(exchanges, _FEWEST_EXCHANGES)
 

@@ -5,11 +5,11 @@ from collections.abc import Callable, Collection
 
 from ddjax.experiments.construction.preferences import prefer_for_components, prefer_for_data
 from ddjax.experiments.construction.recommended import apply_recommended, list_recommended
-from ddjax.experiments.options.device_counts import apply_formulas, describe_formula, find_common_size, list_formulas
-from ddjax.experiments.options.distillation_weight import apply_default_weight
-from ddjax.experiments.options.objects import bind_components
-from ddjax.experiments.options.resolution import drop_unused_settings
-from ddjax.experiments.options.settings import Settings
+from ddjax.settings.device_counts import apply_formulas, describe_formula, find_common_size, list_formulas
+from ddjax.settings.distillation_weight import apply_default_weight
+from ddjax.settings.objects import bind_components
+from ddjax.settings.resolution import drop_unused_settings
+from ddjax.settings.settings import Settings
 
 
 def complete_settings(

@@ -14,10 +14,11 @@ from ddjax.models.build import Constructor, build_constructor
 from ddjax.models.frozen import FrozenParameters
 from ddjax.models.modules import is_users_jax_model
 from ddjax.models.packing import Interface, Packing
+from ddjax.models.views import FeatureView
 from ddjax.types import working_dtype
 
 # The name of a model and its feature view.
-Architecture = tuple[str, tuple[int, ...]]
+Architecture = tuple[str, FeatureView]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -22,8 +22,8 @@ from ddjax.backend.host import available_cores, cache_folder, keep_freed_memory,
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.muting import share_between_threads
 from ddjax.errors import InputError, unknown_name_error, warn_user
-from ddjax.experiments.options.settings import Settings
-from ddjax.phrases import format_count
+from ddjax.settings.settings import Settings
+from ddjax.text.phrases import format_count
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
 PRECISIONS = ("float32", "tf32", "bfloat16", "float64")

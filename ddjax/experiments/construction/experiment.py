@@ -49,26 +49,23 @@ from ddjax.experiments.construction.learning_rates import (
 from ddjax.experiments.construction.own_task import attach_own_task
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
-from ddjax.experiments.construction.round_traces import RoundTracer
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
-from ddjax.experiments.construction.traces import CodeTracer, list_batch_sizes
-from ddjax.experiments.options import resolution
-from ddjax.experiments.options.fields import builtin_fields, stored_name
-from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.objects import bind_components
-from ddjax.experiments.options.parameters import replace_settings
-from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, knows_given_names, list_given_names
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.private_steps import count_private_steps
 from ddjax.learning.views import choose_views
 from ddjax.models import MODELS
 from ddjax.models.build import Constructor
-from ddjax.models.views import label_view
 from ddjax.networks import Topology
 from ddjax.registry import Registry, bound_objects
+from ddjax.settings import resolution
+from ddjax.settings.fields import builtin_fields, stored_name
+from ddjax.settings.measurements import enabled_measurements
+from ddjax.settings.objects import bind_components
+from ddjax.settings.parameters import replace_settings
+from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.settings import ObjectiveSettings, Settings, knows_given_names, list_given_names
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
 from ddjax.simulation.simulation import open_core
@@ -76,6 +73,24 @@ from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Mixer, Problem
 
 _DISAGREEMENT_SAMPLE = 128  # reference examples
+
+
+class Recipe(NamedTuple):
+    """What the algorithm of an experiment was built from.
+
+    Attributes:
+      shapes: shapes of the problem, as the factory got them.
+      unplaced: shapes of the problem with its padding, before it is placed on a mesh.
+      groups: the groups of devices.
+      values: the hyperparameters.
+      blueprint: source of the program, which other runs of a sweep may share.
+    """
+
+    shapes: Problem
+    unplaced: Problem
+    groups: list[inputs.DeviceGroup]
+    values: factory.Hyperparameters
+    blueprint: Blueprint
 
 
 class Experiment(NamedTuple):
@@ -100,7 +115,7 @@ class Experiment(NamedTuple):
       private_steps: number of DP-SGD steps of a device in the whole run, for which the noise is calibrated.
       secret: 64 random bits that replace the seed in training, so that nobody can compute the noise of differential
         privacy; `None` if training follows the seed. They are never stored.
-      tracer: source of the fingerprints by which stored work recognizes the user's code.
+      recipe: what the algorithm was built from, with which `changes.traces` builds and traces it again.
     """
 
     settings: Settings
@@ -116,7 +131,7 @@ class Experiment(NamedTuple):
     tuning: Tuning | None = None
     customization: Customization = Customization()
     default_rate: DefaultRate | None = None
-    tracer: CodeTracer | None = None
+    recipe: Recipe | None = None
     private_steps: int = 0
     secret: int | None = None
 
@@ -417,9 +432,6 @@ class _Assembler(NamedTuple):
         make, simulation = self._find_simulation(resolved, problem, placed, speeds)
         is_sent = "reference_at_server" not in resolved.entry.traits and simulation.reads_reference()
         simulation.reference_bytes = self.facts["reference"]["bytes_to_distribute"] if is_sent else 0
-        outputs = self.facts["outputs"]
-        sizes = list_batch_sizes(resolved, problem)
-        round_tracer = RoundTracer(resolved, tree_shapes(problem), outputs, self.groups, self.hyperparameters, make)
         return Experiment(
             self.requested,
             make(self.hyperparameters),
@@ -433,7 +445,7 @@ class _Assembler(NamedTuple):
             resolved,
             customization=self.groups[0].customization,
             private_steps=self.private_steps,
-            tracer=CodeTracer(resolved.settings, self.shapes, outputs, self.groups, sizes, round_tracer),
+            recipe=Recipe(self.shapes, tree_shapes(problem), self.groups, self.hyperparameters, make),
         )
 
     def _find_simulation(
@@ -471,7 +483,7 @@ class _Assembler(NamedTuple):
         if frozen := {group.model: digest for group, digest in pairs if digest}:
             for group, digest in pairs:
                 if digest != frozen.get(group.model, digest):  # views of different widths have different layers
-                    frozen[label_view(group.model, group.view)] = digest
+                    frozen[group.view.label(group.model)] = digest
             facts["frozen"] = frozen
             # With `--frozen` alone, the values may stem from an initializer, whose rounding depends on the processor.
             drawn = self.groups[0].customization.frozen
@@ -617,11 +629,6 @@ def trace_private_steps(experiment: Experiment) -> int:
         start = jax.make_jaxpr(experiment.algorithm.init)(abstract_key(), simulation.problem)
     in_rounds = count_private_steps(open_program(simulation.traced), devices, experiment.resolved.settings.rounds)
     return count_private_steps(open_program(start), devices, 1) + in_rounds
-
-
-def trace_users_code(experiment: Experiment) -> dict[str, Any]:
-    """Return `CodeTracer.record`; it is empty for an experiment that was not built from settings."""
-    return experiment.tracer.record if experiment.tracer else {}
 
 
 def current_input_digest(settings: Settings) -> str:

@@ -24,10 +24,6 @@ from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.byzantine import ALL_HONEST, ThreatModel, draw_byzantine_devices
 from ddjax.experiments.construction.customization import Architecture, Customization
 from ddjax.experiments.construction.inputs import DeviceGroup
-from ddjax.experiments.options.fields import Role
-from ddjax.experiments.options.parameters import list_arguments, setting_fields
-from ddjax.experiments.options.resolution import ResolvedSettings, entry_parameters, is_timed, select_entry
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, select_fields
 from ddjax.learning import (
     CLASSIFICATION,
     Group,
@@ -69,9 +65,14 @@ from ddjax.mixing.per_layer import unwrap_layers
 from ddjax.mixing.registry import FAULTS
 from ddjax.models import by_name, micro_batch_for
 from ddjax.models.build import Constructor
+from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Faulty, Request, Topology
 from ddjax.networks.faults import draw_rates
 from ddjax.networks.topology import build_idle_ring, build_requested_topology
+from ddjax.settings.fields import Role
+from ddjax.settings.parameters import list_arguments, setting_fields
+from ddjax.settings.resolution import ResolvedSettings, entry_parameters, is_timed, select_entry
+from ddjax.settings.settings import ObjectiveSettings, Settings, select_fields
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
@@ -295,7 +296,7 @@ def build_population(
     architectures = Identity(settings), tuple(groups)
 
     @functools.cache  # algorithms recognize equal architectures by their identical learners
-    def build_learner(name: str, view: tuple[int, ...]) -> Learner:
+    def build_learner(name: str, view: FeatureView) -> Learner:
         learner = supervised_learner(
             _build_model(settings, problem, outputs, (name, view), custom),
             with_parameter_tree(optimizer, dict(custom.trees).get(("optimizer", (name, view)))),
@@ -445,7 +446,7 @@ def build_algorithm(
     steps = devices.steps_per_round(problem.private_indices.shape[1])
     arguments = _factory_arguments(resolved, problem, values, steps, server_tree)
     if "protocol" in entry.traits and settings.server_model:
-        central = [groups[0]._replace(model=settings.server_model, size=1, view=(0, 1))]
+        central = [groups[0]._replace(model=settings.server_model, size=1, view=WHOLE_INPUT)]
         arguments["_server"] = build_population(resolved, problem, outputs, central, values, black=black)
     mixers = {}
     if _exchanges_parameters(resolved):
@@ -474,11 +475,11 @@ def build_algorithm(
         built = servers.add_deadline(built, devices, settings)
     if rule := SELECTIONS.parse(settings.client_selection).build():
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
-    evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest, "_mixers": mixers}
+    evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
     if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(_average_model, devices, senders.honest)
-    return built._replace(extras={**built.extras, **evaluated})
+    return built._replace(extras={**built.extras, **evaluated}, mixers=mixers)
 
 
 def _build_step_sizes(settings: Settings, name: str, initial: Any, steps: int = 1) -> optax.Schedule:

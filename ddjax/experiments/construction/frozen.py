@@ -11,12 +11,12 @@ from ddjax.backend.memo import Identity, compute_once
 from ddjax.data.labels import join_names
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Architecture
-from ddjax.experiments.options.functions import find_frozen_filters
-from ddjax.experiments.options.settings import Settings
 from ddjax.models import by_name
 from ddjax.models.build import Constructor
 from ddjax.models.flax.split import extract_params, make_abstract_module, widen_types
 from ddjax.models.frozen import FrozenParameters, Path, Predicate, join_path, list_parameters
+from ddjax.settings.functions import find_frozen_filters
+from ddjax.settings.settings import Settings
 
 
 def freeze_parameters(

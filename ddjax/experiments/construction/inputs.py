@@ -1,5 +1,6 @@
 """Inputs of an experiment: its dataset, its reference data, and its groups of devices."""
 
+import dataclasses
 import itertools
 import re
 from collections.abc import Mapping
@@ -10,11 +11,10 @@ import numpy as np
 
 from ddjax import data
 from ddjax.backend.memo import Identity, compute_once
-from ddjax.commands import command_invocation
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.labels import check_task as check_task_name
-from ddjax.data.metadata import describe_inputs, recount_reference
+from ddjax.data.metadata import describe_inputs
 from ddjax.data.new_examples import read_reference
 from ddjax.data.owners import place_owners
 from ddjax.data.partitioning.holdings import count_new_devices
@@ -26,7 +26,7 @@ from ddjax.data.preprocessing.scaling import Scaling, choose_input_scaling
 from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers, build_vocabulary
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
-from ddjax.data.rounding import round_reference
+from ddjax.data.reference_set import ReferenceSet
 from ddjax.data.sharing import digest_shared_path
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
@@ -34,15 +34,6 @@ from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.construction.sparse import load_sparse_or_dense
 from ddjax.experiments.construction.weights import read_scaling
-from ddjax.experiments.options.fields import builtin_fields
-from ddjax.experiments.options.resolution import (
-    ResolvedSettings,
-    list_further_data_settings,
-    needs_reference,
-    required_datasets,
-    resolve_settings,
-)
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, select_fields
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
 from ddjax.models.hub import is_pretrained, load_pretrained
@@ -50,9 +41,19 @@ from ddjax.models.inspection import check_embeddings, inspect_model
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import is_users_jax_model, rename_weights
 from ddjax.models.parameters import load_weights
-from ddjax.models.views import label_view, measure_view_share
+from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects, partition_spec
+from ddjax.settings.fields import builtin_fields
+from ddjax.settings.resolution import (
+    ResolvedSettings,
+    list_further_data_settings,
+    needs_reference,
+    required_datasets,
+    resolve_settings,
+)
+from ddjax.settings.settings import ObjectiveSettings, Settings, select_fields
+from ddjax.text.commands import command_invocation
 from ddjax.types import Problem
 
 FOR_CLASSES = select_fields(lambda field: field.needs_classes).keys()
@@ -64,14 +65,13 @@ class DeviceGroup(NamedTuple):
     Attributes:
       model: name in `MODELS`.
       size: number of devices.
-      view: `(i, n)` if the input columns are split into `n` parts and the devices see part `i`. Models with different
-        tokenizers also see different columns. The view of an encoder also has its first column and its end.
+      view: the input columns that the devices see. Models with different tokenizers also see different columns.
       customization: the user's own loss, metrics and frozen parameters, which all groups of a run share.
     """
 
     model: str
     size: int
-    view: tuple[int, ...] = (0, 1)
+    view: FeatureView = WHOLE_INPUT
     customization: Customization = Customization()
 
 
@@ -85,23 +85,23 @@ def device_groups(settings: Settings, facts: Mapping[str, Any] | None = None) ->
     """
     if len(readers := tokenizer_names(settings)) > 1:
         return [
-            DeviceGroup(model, size, (readers.index(_tokenizer_name(model)), len(readers)))
+            DeviceGroup(model, size, FeatureView(readers.index(_tokenizer_name(model)), len(readers)))
             for model, size in parse_models(settings.models, settings.devices)
         ]
-    views: list[tuple[int, ...]] = [(number, settings.feature_views) for number in range(settings.feature_views)]
+    views = [FeatureView(number, settings.feature_views) for number in range(settings.feature_views)]
     cause = f"--feature_views={len(views)}"
     if widths := [*list_encoders(facts["inputs"] if facts else {}).values()]:
         cause = f"a dataset with {len(widths)} encoders"
         if len(views) not in (1, len(widths)):
             raise InputError(f"{cause} has a view for each of them; leave out --feature_views")
         bounds = itertools.pairwise(itertools.accumulate(widths, initial=0))
-        views = [(number, len(widths), *pair) for number, pair in enumerate(bounds)]
+        views = [FeatureView(number, len(widths), pair) for number, pair in enumerate(bounds)]
     groups = []
     for model, size in parse_models(settings.models, settings.devices):
         if size < len(views):
             raise InputError(f"{cause} needs at least {len(views)} devices per model, but {model} has {size}")
         share, remainder = divmod(size, len(views))
-        groups += [DeviceGroup(model, share + 1 if view[0] < remainder else share, view) for view in views]
+        groups += [DeviceGroup(model, share + 1 if view.number < remainder else share, view) for view in views]
     return groups
 
 
@@ -109,9 +109,9 @@ def group_labels(settings: Settings, facts: Mapping[str, Any] | None = None) -> 
     """Return the names of the groups of devices for tables and console output."""
     groups = device_groups(settings, facts)
     if encoders := [*list_encoders(facts["inputs"] if facts else {})]:
-        return [f"{group.model} ({encoders[group.view[0]]})" for group in groups]
+        return [f"{group.model} ({encoders[group.view.number]})" for group in groups]
     if settings.feature_views > 1:
-        return [label_view(group.model, group.view) for group in groups]
+        return [group.view.label(group.model) for group in groups]
     return [group.model for group in groups]
 
 
@@ -499,15 +499,16 @@ def prepare_inputs(
         metadata["inputs"]["marks_words"] = True
     notes += _compare_with_named_task(settings, metadata["task"])
     metadata["notes"] = metadata["notes"] + notes
-    if settings.reference_bits and "reference_bits" in resolved.used:
-        problem, metadata["reference"] = round_reference(
-            dataset, problem, metadata["reference"], settings.reference_bits
-        )
-    if metadata["reference"]["bytes_to_distribute"] and not dataset.tokens:
+    reference_set = ReferenceSet(dataset, problem, metadata["reference"]["source"])
+    if len(problem.reference) and not dataset.tokens:
         groups = device_groups(settings, metadata)
-        shares = [measure_view_share(problem.x.shape[1:], group.view) for group in groups for _ in range(group.size)]
+        shares = [group.view.measure_share(problem.x.shape[1:]) for group in groups for _ in range(group.size)]
         raw_bytes = (reference or dataset).source.get("feature_extractor", {}).get("raw_bytes", 0)
-        metadata["reference"] = recount_reference(metadata["reference"], problem, np.array(shares), raw_bytes)
+        reference_set = dataclasses.replace(reference_set, shares=np.array(shares), raw_bytes=raw_bytes)
+    if settings.reference_bits and "reference_bits" in resolved.used:
+        reference_set = reference_set.round(settings.reference_bits)
+    problem = reference_set.problem
+    metadata["reference"] |= reference_set.describe()
     metadata["digest"] = digest_inputs(dataset, reference, topology)
     metadata["files"] = file_digests(settings)
     if reference is not None and not reference.tokens:

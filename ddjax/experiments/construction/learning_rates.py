@@ -13,11 +13,11 @@ from ddjax.data import Metadata
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
-from ddjax.experiments.options.resolution import ResolvedSettings
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.learning.optimizer_kinds import find_customary_rate, measure_momentum
 from ddjax.learning.step_size import estimate_curvatures, is_estimable
+from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.settings import Settings
 from ddjax.types import Problem
 
 # These numbers were selected on validation data.

@@ -9,10 +9,10 @@ from jax.sharding import Mesh
 from ddjax.backend import sharding
 from ddjax.backend.strategies import estimate_sequential_saving
 from ddjax.experiments.construction.timing import count_device_flops
-from ddjax.experiments.options.resolution import ResolvedSettings, count_senders
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
 from ddjax.learning.population import find_training_chunk
+from ddjax.settings.resolution import ResolvedSettings, count_senders
+from ddjax.settings.settings import Settings
 from ddjax.types import Problem
 
 # Operations per round that repay a core's exchanges with the others: about one step of 40 linear models on MNIST.

@@ -14,7 +14,6 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.customization import Architecture
 from ddjax.experiments.construction.masks import fit_optimizer
-from ddjax.experiments.options.resolution import ResolvedSettings
 from ddjax.learning import OPTIMIZERS, Population
 from ddjax.learning.optimizers import (
     SKIPPING,
@@ -29,6 +28,7 @@ from ddjax.learning.pure_model import optimizer_steps
 from ddjax.models.build import Constructor
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.schedules import is_complete_schedule
+from ddjax.settings.resolution import ResolvedSettings
 from ddjax.types import Algorithm, Learner, Problem
 
 # State of an optimizer whose update takes several steps → its field that is 0 after a complete update.

@@ -15,10 +15,6 @@ from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
 from ddjax.experiments.construction.own_functions import broadcasts_pairs, examine_function, examine_loss
-from ddjax.experiments.options.functions import find_loss, find_metrics
-from ddjax.experiments.options.measurements import MEASUREMENTS
-from ddjax.experiments.options.resolution import learns_from_reference, resolve_settings
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning.accuracy import align_with_loss, make_accuracy
 from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes
 from ddjax.learning.own_loss import JOINT_LOSS, TEST_MINIBATCH, Score
@@ -27,6 +23,10 @@ from ddjax.learning.tasks import CLASSIFICATION, OWN_TASK, REGRESSION, infer_tas
 from ddjax.models.build import Constructor
 from ddjax.models.flax.examination import TRACED_BATCH, format_arrays
 from ddjax.models.packing import Packing
+from ddjax.settings.functions import find_loss, find_metrics
+from ddjax.settings.measurements import MEASUREMENTS
+from ddjax.settings.resolution import learns_from_reference, resolve_settings
+from ddjax.settings.settings import Settings
 from ddjax.types import Problem, working_dtype
 
 

@@ -11,15 +11,15 @@ from ddjax.data.references import choose_reference_size
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import build_run_topology
 from ddjax.experiments.construction.inputs import load_device_dataset
-from ddjax.experiments.options.parameters import replace_settings
-from ddjax.experiments.options.presets import resolve_preset
-from ddjax.experiments.options.resolution import ResolvedSettings, may_read_reference, resolve_settings
-from ddjax.experiments.options.settings import Settings, select_fields
 from ddjax.mixing import COMPRESSORS
 from ddjax.mixing.average import weighted_average
-from ddjax.mixing.compression import get_variance, read_declarations, round_to_bits
+from ddjax.mixing.compression import round_to_bits
 from ddjax.models import MODELS
 from ddjax.registry import partition_spec
+from ddjax.settings.parameters import replace_settings
+from ddjax.settings.presets import resolve_preset
+from ddjax.settings.resolution import ResolvedSettings, may_read_reference, resolve_settings
+from ddjax.settings.settings import Settings, select_fields
 
 PRESET = "the settings for which algorithms have their own defaults"
 _TYPICAL_MESSAGE = (100, 100)
@@ -105,12 +105,11 @@ def _suits_choco(resolved: ResolvedSettings, spec: str) -> bool:
     if not spec or settings.byzantine or settings.message_delay:
         return False
     compressor = COMPRESSORS.parse(spec).build()
-    declared = read_declarations(compressor)
     size = _TYPICAL_MESSAGE[0] * _TYPICAL_MESSAGE[1]
-    if declared.is_for_classes or (get_variance(compressor) and not declared.contracts(size)):
+    if compressor.is_for_classes or (compressor.variance and not compressor.contracts(size)):
         return False
     four_bits = round_to_bits(4).message_bytes(_TYPICAL_MESSAGE)
-    if not declared.shrinks and compressor.message_bytes(_TYPICAL_MESSAGE) >= four_bits:
+    if not compressor.shrinks and compressor.message_bytes(_TYPICAL_MESSAGE) >= four_bits:
         return False
     seedless = resolved._replace(settings=dataclasses.replace(settings, seed=0))  # so that all seeds get one mixer
     return not build_run_topology(seedless, weighted_average()).network.changes

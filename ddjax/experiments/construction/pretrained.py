@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
-from ddjax.experiments.options.settings import Settings
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.hub_files import Origin, TextOptions, pin_origins, resolve_place
 from ddjax.registry import partition_spec
+from ddjax.settings.settings import Settings
 
 
 def record_models(settings: Settings) -> dict[str, Any]:

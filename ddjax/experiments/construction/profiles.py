@@ -10,8 +10,8 @@ import numpy as np
 from ddjax.data.readers.csv_files import read_table
 from ddjax.data.tabular.columns import parse_columns
 from ddjax.errors import InputError
-from ddjax.phrases import format_count
 from ddjax.registry import Entry, Registry, mark_as_builtin, number_in_range
+from ddjax.text.phrases import format_count
 
 _NUMBER = re.compile(r"\d[\d.,'’ ]*([eE][-+]?\d+)?")  # without a sign and without a unit
 _UPPER_LIMITS = {"gflops": 1e7, "upload_mbps": 1e6, "download_mbps": 1e6}  # larger values suggest a wrong unit

@@ -10,11 +10,11 @@ from ddjax.backend.memo import compute_ahead
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import build_run_topology
 from ddjax.experiments.construction.inputs import load_device_dataset
-from ddjax.experiments.options.parameters import replace_settings
-from ddjax.experiments.options.presets import resolve_preset
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.options.settings import Settings, list_given_names, select_fields
 from ddjax.mixing.average import weighted_average
+from ddjax.settings.parameters import replace_settings
+from ddjax.settings.presets import resolve_preset
+from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.settings import Settings, list_given_names, select_fields
 
 
 def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, Any]:

@@ -3,10 +3,10 @@
 import math
 
 from ddjax.algorithms.clipping import ClippedAverage, clipped_average
-from ddjax.experiments.options.settings import Settings
 from ddjax.learning import Population
 from ddjax.learning.accountant import calibrate_client_noise
 from ddjax.learning.draws import count_from_fraction
+from ddjax.settings.settings import Settings
 from ddjax.simulation.deadline import with_deadline
 from ddjax.types import Algorithm
 

@@ -11,15 +11,15 @@ from ddjax.data.preprocessing.scaling import is_sparse_badly_scaled, target_scal
 from ddjax.data.sharing import load_shared_dataset
 from ddjax.data.sparse import MATRIX, DenseSizeError
 from ddjax.errors import InputError
-from ddjax.experiments.options.fields import Role, builtin_fields
-from ddjax.experiments.options.measurements import enabled_measurements
-from ddjax.experiments.options.resolution import ResolvedSettings, learns_from_reference
-from ddjax.experiments.options.settings import ObjectiveSettings, Settings, select_fields
 from ddjax.mixing.registry import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.sparse import SparseMatrix, on_sparse_rows
 from ddjax.registry import BoundSpec, Entry, NamedObject
+from ddjax.settings.fields import Role, builtin_fields
+from ddjax.settings.measurements import enabled_measurements
+from ddjax.settings.resolution import ResolvedSettings, learns_from_reference
+from ddjax.settings.settings import ObjectiveSettings, Settings, select_fields
 from ddjax.theory import least_squares
 from ddjax.types import Problem
 

@@ -15,9 +15,9 @@ from ddjax.backend.mistakes import explain_mistakes
 from ddjax.experiments.construction.factory import build_mixer, collect_hyperparameters
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import Profile
-from ddjax.experiments.options.resolution import ResolvedSettings, select_entry
 from ddjax.learning import Population
 from ddjax.models import MODELS
+from ddjax.settings.resolution import ResolvedSettings, select_entry
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
 from ddjax.types import Problem, working_dtype
 

@@ -14,7 +14,7 @@ from torch.nn.utils import parametrize
 
 from ddjax.backend.muting import mute
 from ddjax.errors import InputError
-from ddjax.phrases import install_hint
+from ddjax.text.phrases import install_hint
 
 _ALPHA = 8  # the default of `peft`; an adapter adds `α / rank · B A`
 _PROJECTIONS = ("in_proj_weight", "q_proj_weight", "k_proj_weight", "v_proj_weight")  # of nn.MultiheadAttention

@@ -9,8 +9,8 @@ from testlib.loops import joined, softmax, with_bias
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.experiments.options import resolution
 from ddjax.networks import build_topology
+from ddjax.settings import resolution
 
 
 @pytest.mark.parametrize("partition", ["iid", "natural"])

@@ -12,10 +12,11 @@ from testlib.commands import call, rows, sweep
 
 from ddjax.backend import host
 from ddjax.errors import InputError
-from ddjax.experiments import Settings, build, training
+from ddjax.experiments import Settings, build
 from ddjax.experiments.construction import autotuning
 from ddjax.experiments.construction.autotuning import TuningOptions
 from ddjax.simulation import Progress
+from ddjax.training import single_run as training
 
 SMALL = Settings(
     algorithm="dsgd", models="linear", devices=4, dataset="synthetic_classification", examples_per_device=20, rounds=4

@@ -17,7 +17,7 @@ from ddjax.backend.memo import Memo
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, inputs
 from ddjax.experiments.construction.experiment import build
-from ddjax.experiments.options.settings import Settings
+from ddjax.settings.settings import Settings
 from ddjax.simulation import memory
 from ddjax.sweeps import worker
 from ddjax.sweeps.estimates import estimate_experiment

@@ -5,11 +5,11 @@ import numpy as np
 import pytest
 
 import ddjax
+from ddjax.descriptions.overview import describe_experiment
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
-from ddjax.experiments.overview import describe_experiment
-from ddjax.experiments.storage.records import automatic_settings
+from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.mixing import COMPRESSORS
+from ddjax.storage.records import automatic_settings
 
 RUN = {"algorithm": "choco", "models": "linear", "devices": 9, "learning_rate": 0.1}
 PARAMETERS = 650

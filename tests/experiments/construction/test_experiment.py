@@ -10,9 +10,9 @@ from testlib.commands import FAST, call, rows
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.experiments.options.fields import Role, Sweep
-from ddjax.experiments.options.parameters import setting_fields
-from ddjax.experiments.options.resolution import resolve_settings
+from ddjax.settings.fields import Role, Sweep
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.resolution import resolve_settings
 
 SMALL = Settings(devices=4, models="linear", rounds=6, eval_every=3)
 

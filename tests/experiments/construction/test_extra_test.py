@@ -9,7 +9,7 @@ from testlib.commands import FAST, call, one_line, rows, settings
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.experiments.formatting.scores import mean_and_worst
+from ddjax.simulation.summaries import mean_and_worst
 
 RNG = np.random.default_rng(0)
 X, Y = RNG.normal(size=(90, 4)), RNG.integers(3, size=90)

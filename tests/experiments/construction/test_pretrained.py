@@ -15,8 +15,8 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings
 from ddjax.experiments.construction.inputs import load_device_dataset
 from ddjax.experiments.construction.pretrained import record_models, use_recorded
-from ddjax.experiments.migration.runs import upgrade_config
 from ddjax.models import hub
+from ddjax.storage.migration.runs import upgrade_config
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

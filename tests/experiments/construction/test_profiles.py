@@ -11,10 +11,10 @@ from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.experiments.construction.profiles import PROFILES, Profile, load_profiles
 from ddjax.experiments.construction.timing import stage_order as timing_order
-from ddjax.experiments.options.resolution import resolve_settings
-from ddjax.experiments.storage.costs import dry_run_costs
+from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST
+from ddjax.storage.costs import dry_run_costs
 
 HEAD = "gflops,upload_mbps,download_mbps,latency_ms,compute_watts,radio_watts"
 

@@ -6,7 +6,7 @@ from testlib.commands import cells
 
 import ddjax
 from ddjax.experiments import build
-from ddjax.experiments.descriptions.weaknesses import describe_weaknesses
+from ddjax.experiments.weaknesses import describe_weaknesses
 
 
 def recommended(name, *flags):

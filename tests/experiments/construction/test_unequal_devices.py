@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from ddjax.backend import strategies
+from ddjax.descriptions.overview import describe_experiment
 from ddjax.experiments import build
-from ddjax.experiments.overview import describe_experiment
 
 UNEQUAL = [400, 40, 20, 10]
 

@@ -17,7 +17,7 @@ from ddjax.backend.muting import mute
 from ddjax.backend.waits import waiting_for
 from ddjax.data.labels import join_names
 from ddjax.errors import InputError, missing_file_error
-from ddjax.phrases import install_hint
+from ddjax.text.phrases import install_hint
 
 _SPEC = re.compile(r"(.*?)(?::([\d*]+\.[\d*]+\.[\d*]+))?(?::([\w-]+))?$")
 _VERSION = re.compile(r"\d+\.\d+\.\d+")

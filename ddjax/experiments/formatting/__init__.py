@@ -1,1 +1,0 @@
-"""Formatting of scores, sizes and durations."""

@@ -1,0 +1,45 @@
+"""Settings as a user gave them, before they are divided among the settings classes of a command."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+from ddjax.settings.fields import builtin_fields
+from ddjax.settings.parameters import list_parameter_fields
+from ddjax.settings.presets import pin_presets
+from ddjax.settings.settings import Settings
+
+
+class GivenSettings(NamedTuple):
+    """Settings as a user gave them, by flags or by keywords.
+
+    Attributes:
+      values: value of every setting, by name.
+      present: names of the settings that were given.
+      arguments: arguments of a command that are not flags.
+      inherited: names of the settings that came only from a flag file, and are therefore allowed to have no effect.
+      presets: the record for `pin_presets`, which has the presets that have been read for these settings.
+      reread: function that reads the same flags or keywords again, with other presets.
+      grids: the `grids.Grid`s of a sweep.
+    """
+
+    values: dict[str, Any]
+    present: frozenset[str]
+    arguments: list[str]
+    inherited: frozenset[str] = frozenset()
+    presets: dict[str, Any] | None = None
+    reread: Callable[[dict[str, Any]], "GivenSettings"] | None = None
+    grids: tuple[Any, ...] = ()
+
+    def take(self, cls: Any, **overrides: Any) -> Any:
+        """Make an instance of the settings class `cls` from the matching `values`; `overrides` take precedence."""
+        parameters = list_parameter_fields(Settings).keys()
+        names = builtin_fields(cls).keys() - parameters  # a user's parameter may have had a name before ddjax
+        names |= parameters & self.present if cls is Settings else set()
+        return cls(**{name: self.values[name] for name in names & self.values.keys()} | overrides)
+
+
+def read_with_presets(read: Callable[[], GivenSettings], presets: dict[str, Any]) -> GivenSettings:
+    """Read settings with these `presets` pinned, and let the result know its presets and how to read itself again."""
+    with pin_presets(record := dict(presets)):
+        return read()._replace(presets=record, reread=partial(read_with_presets, read))

@@ -1,0 +1,1321 @@
+"""Settings of an experiment, one field per keyword and flag."""
+
+import dataclasses
+import math
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
+from ddjax.algorithms.dynamic_averaging import BALANCING
+from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.data import DATASETS, PARTITIONS, SHIFTS
+from ddjax.errors import InputError
+from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
+from ddjax.learning.views import VIEWS
+from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
+from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
+from ddjax.networks import MIXING_WEIGHTS, TOPOLOGIES
+from ddjax.registry import bound_objects
+from ddjax.schedules import SCHEDULES
+from ddjax.settings.fields import Deferred, Field, Role, Sweep, builtin_fields, setting, stored_name
+from ddjax.settings.formulas import mentions_devices
+from ddjax.settings.keywords import convert_keywords, include_named_files
+from ddjax.settings.parameters import ADDED_SETTINGS, offer_parameters, select_parameters, setting_fields
+from ddjax.simulation import SELECTIONS
+from ddjax.text.phrases import install_hint
+
+T = TypeVar("T")
+_run = partial(setting, section="Run", role=Role.PROGRAM)
+_data = partial(setting, section="Data", role=Role.PROGRAM)
+_network = partial(setting, section="Devices and network", role=Role.PROGRAM)
+_mixing = partial(setting, section="Mixing and other algorithms", role=Role.PROGRAM)
+_weight = partial(_mixing, role=Role.HYPERPARAMETER, minimum=0)
+_distillation = partial(setting, section="Distillation", role=Role.PROGRAM)
+_strength = partial(_distillation, role=Role.HYPERPARAMETER, minimum=0)
+_training = partial(setting, section="Local training", role=Role.PROGRAM)
+_penalty = partial(_training, role=Role.HYPERPARAMETER, minimum=0)
+_privacy = partial(setting, section="Privacy", role=Role.DATA)
+_timed = partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM)
+_output = partial(setting, section="Output", role=Role.OUTPUT)
+_execution = partial(setting, section="Execution", role=Role.EXECUTION)
+_tuning = partial(_execution, section="Execution tuning", sweep=Sweep.WHOLE)
+
+
+def _accept_keywords_of_train(cls: Any) -> Any:
+    """Let the constructor of a settings class, and thus `dataclasses.replace`, take what `ddjax.train` takes."""
+    construct = cls.__init__
+    builtin = builtin_fields(cls)
+
+    def is_plain(name: str, value: Any) -> bool:
+        if (field := builtin.get(name)) is None:
+            return isinstance(value, bool | int | float | str | None)
+        is_number = field.kind is float and (type(value) is int or isinstance(value, Deferred))
+        return value is field.default or isinstance(value, field.kind) or is_number or mentions_devices(value)
+
+    @wraps(construct)
+    def __init__(self: Any, **keywords: Any) -> None:
+        inherited = frozenset[str]()
+        is_copy = "added" in keywords  # as by `dataclasses.replace`, which passes every field
+        added = dict(keywords.pop("added", ()))
+        derived = {name: keywords.pop(name) for name in keywords.keys() & list_derived_fields(cls)} if is_copy else {}
+        is_registered = str(keywords.get("algorithm", cls.algorithm)).partition(":")[0] in ALGORITHMS
+        if keywords.keys() - builtin.keys() or not (is_copy or is_registered):
+            include_named_files(keywords)  # they may add parameters
+            keys = keywords.keys() & select_parameters(cls, keywords).keys()
+            added |= {key: keywords.pop(key) for key in keys if is_plain(key, keywords[key])}
+        if not all(map(is_plain, keywords, keywords.values())) or keywords.keys() - builtin.keys():
+            added |= {name: None for name, value in keywords.items() if value is None and name in added}
+            with offer_parameters(keywords):
+                fields = setting_fields(cls)
+            if unknown := [name for name in keywords if stored_name(name) not in (*fields, "flagfile")]:
+                raise TypeError(f"{cls.__name__}() got an unexpected keyword argument {unknown[0]!r}")
+            keywords, inherited = convert_keywords(keywords, fields)
+        names = frozenset() if is_copy else frozenset({*keywords, *(name for name in added if added[name] is not None)})
+        for key, field in select_parameters(cls, keywords).items():
+            if field.name in keywords.keys() & builtin.keys():
+                value = keywords.pop(field.name)
+                added |= {} if is_copy and value is builtin[field.name].default else {key: value}
+        added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
+        added = {name: value for name, value in added.items() if value is not None}
+        construct(self, **keywords, added=tuple(sorted(added.items())), **derived)
+        object.__setattr__(self, "_present", names)
+        object.__setattr__(self, "_inherited", inherited)
+
+    cls.__init__ = __init__
+    return cls
+
+
+@_accept_keywords_of_train
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Settings:
+    """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
+
+    The constructor takes the same objects as `ddjax.train`, and `flagfile`. A setting that is given as an object is
+    stored as a name with the object attached. `None` selects the default. For some settings, the default is an empty
+    string or 0, which means that the value is derived from other settings; their help text says so. `experiments.build`
+    calls `check`, which rejects invalid values. The parameters of an algorithm or a mixer are keywords and
+    attributes, too. If a parameter has the name of a built-in setting, its attribute ends with an underscore.
+    """
+
+    algorithm: str = _run(
+        "distillation",
+        "Algorithm to run.",
+        registry=ALGORITHMS,
+        is_main=True,
+        takes_sparse=True,
+        is_self_explanatory=True,
+    )
+    rounds: int = _run(3000, "Number of communication rounds.", minimum=0, is_main=True, takes_sparse=True)
+    seed: int = _run(
+        0,
+        "Seed of the data split, the graph, the initialization and the minibatches. With differential privacy, a "
+        "single run trains with secret random numbers unless you give a seed.",
+        role=Role.SEED,
+        minimum=0,
+        is_main=True,
+    )
+    include: tuple[str, ...] = _run(
+        (),
+        "Python file that registers your own algorithms, mixers, topologies, models, …; may be repeated.",
+        role=Role.EXECUTION,  # a run is identified by the contents of the file, not by its path
+        sweep=Sweep.WHOLE,
+        names_files=True,
+    )
+
+    recommended: bool = _run(
+        False,
+        "Whether the algorithm gets the local work, optimizer and weights of its authors' experiments, wherever you "
+        "give no value. ddjax's own variants of distillation get settings that were chosen on validation data.",
+        role=Role.OUTPUT,  # it is replaced by these values before a run is identified
+        sweep=Sweep.WHOLE,
+        is_main=True,
+    )
+    debug: bool = _run(
+        False,
+        "Whether to run without compilation, which is slow. Your hooks then see real arrays, so print and breakpoint "
+        "work, and the run names the first NaN.",
+        role=Role.EXECUTION,
+        sweep=Sweep.NEVER,
+    )
+
+    dataset: str = _data(
+        "digits",
+        "Name of a dataset, the path of a file or folder, or a pattern such as 'scans/{split}/{label}/*.png'. "
+        "A .npz file holds the arrays x_train, y_train, x_test "
+        "and y_test. IDX is the file format of MNIST.",
+        registry=DATASETS,
+        is_main=True,
+        takes_sparse=True,
+        names_files=True,
+    )
+    target_column: str = _data(
+        "",
+        "Column of a table that holds the targets, by its name or by its position from 1; -1 is the last column. For "
+        "a folder, it is the level of the subfolders that are the classes. For a pattern, it is a field.",
+        is_main=True,
+    )
+    ignore_columns: str = _data(
+        "", "Columns of a table that are not inputs, joined by +, as in id+name.", separator="+"
+    )
+    keep_columns: str = _data(
+        "",
+        "Columns of a table that are taken as they are written, joined by +. They stay inputs even if they look like "
+        "identifiers or determine the target, numbers such as -999 are not missing, and Yes differs from yes.",
+        separator="+",
+    )
+    example_unit: str = _data(
+        "",
+        "What one example is in the files of numbers that a pattern matches: a row, or a file, which is then a signal. "
+        "By default, ddjax decides from the files, or refuses them if both readings are likely.",
+    )
+    input_key: str = _data(
+        "",
+        "In a table, the one column to use as the input, such as a text column, or several columns joined by +. "
+        "Several texts become one, and a Flax model gets several arrays as a dictionary. "
+        "In a dataset of TensorFlow Datasets "
+        "(tfds), the input feature, or several features joined by +.",
+        separator="+",
+    )
+    target_key: str = _data("", "Feature of a tfds dataset that holds the targets, such as attributes/Smiling.")
+    data_dir: str = _data(
+        "",
+        "Folder in which ddjax finds or downloads standard datasets such as mnist and cifar10, like torchvision's "
+        "root. For tfds datasets, it is their data folder, by default $TFDS_DATA_DIR or ~/tensorflow_datasets.",
+    )
+    encoding: str = _data("", "Text encoding of .csv and .txt files, such as cp1252; default UTF-8.")
+    comment: str = _data("", "Comment prefix, such as #; lines of a .csv that begin with this text are skipped.")
+    sample_rate: int = _data(
+        0,
+        "Sample rate of audio clips, which become log-mel spectrograms. Audio files are resampled to this rate; 0 uses "
+        "the rate that is stored with the data, or the most frequent one.",
+        unit="hertz",
+        minimum=0,
+        zero_means="auto",
+    )
+    image_size: int = _data(
+        0,
+        "Height and width to which all images are resized, without cropping. With 0, images of one size keep it, and "
+        "mixed sizes get 32, or the size that a pretrained model takes.",
+        unit="pixels",
+        minimum=0,
+    )
+    max_length: int = _data(
+        0,
+        "Number of tokens after which texts are cut. 0 keeps at least 99 % of the texts whole if all models ignore the "
+        "order of words, as linear models, MLPs and embedding_bag do, and otherwise means 64.",
+        unit="tokens",
+        minimum=0,
+    )
+    task: str = _data(
+        "",
+        "Learning task: classification, regression, or next_token (language modelling). By default, the targets "
+        "decide. Texts and integer arrays are class labels. Floating-point arrays and numeric table columns are class "
+        "labels if they are two whole numbers, or up to 20 consecutive ones from 0 or 1, that occur at least five "
+        "times on average; otherwise, they are regression targets. With --loss, classification says that the outputs "
+        "are logits of classes, and regression that they are plain values; by default, outputs [B, …, K] are logits if "
+        "the targets are integers [B, …].",
+        takes_sparse=True,
+    )
+    standardize: str = _data(
+        "",
+        "Normalization of the inputs: columns (each column is standardized separately), channels (the same for the "
+        "last axis, and the default for signals), whole (one mean and standard "
+        "deviation for all columns), pixels (from 0 for black to 1 for white) or none. The default is columns for "
+        "tables, whole for integer pixels, and pixels for pretrained models. Other floating-point inputs are "
+        "normalized only if they are far from unit scale. The models least_squares and logistic take pixels from 0 "
+        "to 1, and other inputs as they are. With --loss, the default is none.",
+        role=Role.DATA,
+    )
+    partition: str = _data(
+        "",
+        "How training examples are divided among the devices. For non-IID data, dirichlet draws a class distribution "
+        "for each device, class_shares is the Dirichlet split of PFLlib, NIID-Bench and Flower, and pathological "
+        "gives each device K classes. Default: dirichlet for classification, iid for regression.",
+        role=Role.DATA,
+        registry=PARTITIONS,
+        is_main=True,
+        takes_sparse=True,
+        is_self_explanatory=True,
+        blank_is_value=True,
+    )
+    dirichlet_alpha: float = _data(
+        0.5,
+        "α of the Dirichlet partitions; a smaller α makes the data more non-IID. It controls label "
+        "skew (dirichlet), quantity skew (quantity), or both (class_shares, as in PFLlib, NIID-Bench and Flower).",
+        role=Role.DATA,
+        shared=True,
+        is_main=True,
+        symbol="α",
+        takes_sparse=True,
+    )
+    feature_shift: str = _data(
+        "",
+        "Covariate shift of the inputs, which differs from device to device; each test and reference example gets the "
+        "shift of a random device.",
+        role=Role.DATA,
+        registry=SHIFTS,
+        alters="data",
+        blank_is_value=True,
+    )
+    examples_per_device: int = _data(
+        0,
+        "Mean number of private (local) training examples per device; 0 divides all training examples among the "
+        "devices.",
+        unit="examples",
+        minimum=0,
+        zero_means="all",
+        takes_sparse=True,
+    )
+    reference_size: int = _data(
+        0,
+        "Size of the reference set (the public or proxy dataset); 0 means a quarter of the training data, at most "
+        "2000.",
+        unit="examples",
+        minimum=0,
+        zero_means="auto",
+    )
+    reference_dataset: str = _data(
+        "",
+        "Source of the reference set (the public or proxy dataset): another dataset with inputs of the same kind, "
+        "noise, or none. By default, the reference set is held out from the training data. With none, the devices get "
+        "all training examples, unless the run needs a reference set.",
+        shared=True,
+        names_files=True,
+    )
+    reference_classes: str = _data(
+        "", "Classes to which the reference set is limited, joined by +; default: all.", role=Role.DATA, separator="+"
+    )
+    reference_alpha: float = _data(
+        0.0,
+        "Dirichlet concentration of the class distribution of the reference set; smaller values make it more "
+        "imbalanced, and 0 keeps the distribution of the training data.",
+        role=Role.DATA,
+        minimum=0,
+    )
+    reference_known: float = _data(
+        1.0,
+        "Fraction of the reference set that each device holds, drawn separately for each device. For the examples "
+        "that it lacks, a device only relays the soft decisions of others.",
+        role=Role.DATA,
+        minimum=0,
+        maximum=1,
+        positive=True,
+        shared=True,
+        takes_sparse=True,
+    )
+    reference_bits: int = _data(
+        0,
+        "Bits per number with which the reference set is sent to the devices, which get the rounded examples; 0 sends "
+        "it as it is stored.",
+        role=Role.DATA,
+        minimum=0,
+        maximum=16,
+        shared=True,
+        zero_means="all",
+    )
+    private_test: float = _data(
+        0.0,
+        "Fraction of each device's own examples that is held out as its local test set.",
+        minimum=0,
+        maximum=1,
+        takes_sparse=True,
+    )
+    new_devices: float = _data(
+        0.0,
+        "Number of additional devices that do not train, as a fraction of --devices, to measure generalization to "
+        "unseen clients. After the last round, each gets a model from its neighbours and is tested on its own "
+        "examples.",
+        alters="data",
+        minimum=0,
+        maximum=1,
+    )
+    extra_test: str = _data(
+        "",
+        "File or folder with a second test set on which all devices are evaluated, such as images with a backdoor "
+        "trigger. It is read like --dataset; a .npz file holds the arrays x and y.",
+        names_files=True,
+    )
+    validation_examples: int = _data(
+        0,
+        "Number of training examples held out as a validation set, to tune hyperparameters without the test set.",
+        unit="examples",
+        minimum=0,
+        takes_sparse=True,
+    )
+    evaluate_on: str = _data(
+        "test",
+        "Examples on which devices are evaluated: test, validation (those of --validation_examples), or training. "
+        "With training, no example is withheld from the devices for a test set or a reference set.",
+        role=Role.EVALUATION,
+        takes_sparse=True,
+    )
+    eval_examples: int = _data(
+        0,
+        "Number of examples that each evaluation uses; 0 means all.",
+        role=Role.EVALUATION,
+        unit="examples",
+        minimum=0,
+        zero_means="all",
+        takes_sparse=True,
+    )
+
+    devices: int = _network(
+        32,
+        "N: number of devices (clients or nodes).",
+        minimum=0,
+        positive=True,
+        is_main=True,
+        symbol="N",
+        takes_sparse=True,
+    )
+    models: str = _network(
+        "mlp",
+        "Model architecture, or several with their numbers or shares of the devices, as in linear:8+mlp:24 or "
+        "linear:25%+mlp:75%. A name such as mlp_64_32 gives the widths of an MLP's hidden layers, and a name with a "
+        "slash refers to the Hugging Face Hub.",
+        registry=MODELS,
+        is_main=True,
+        takes_sparse=True,
+        is_self_explanatory=True,
+    )
+    feature_views: int = _network(
+        1,
+        "Number of parts into which the input columns are split. Each device sees one part; devices with the same "
+        "model are divided among the parts.",
+        minimum=0,
+        positive=True,
+        neutral=1,
+    )
+    weights: str = _network(
+        "",
+        "Initial weights of the devices, as a .safetensors file; with several models, write "
+        "mlp:a.safetensors+cnn:b.safetensors. In Python, you may also pass run.variables(). "
+        "Default: random weights.",
+        blank_is_value=True,
+    )
+    frozen: str = _network(
+        "",
+        "Parameters that never change and are never sent, as patterns joined by +, such as backbone+block_[0-3]; a "
+        "pattern matches consecutive names in a parameter's path. filter:NAME names a function of the path, or an NNX "
+        "filter, in a file of --include; in Python, pass the function or the filter itself. Default: none.",
+    )
+    adapters: str = _network(
+        "",
+        "Adapters that each device trains, while all devices share one frozen pretrained PyTorch model. Default: none.",
+        registry=ADAPTERS,
+        blank_is_value=True,
+    )
+    activation: str = _network(
+        "gelu",
+        "Activation function; the convergence theory of distillation assumes a smooth one.",
+        registry=ACTIVATIONS,
+        shared=True,
+        takes_sparse=True,
+    )
+    topology: str = _network(
+        "ring",
+        "Communication graph. graph:FILE reads GML, GraphML, Pajek, Matrix Market, an adjacency matrix or an edge "
+        "list. edges:FILE reads a line `i j` per link, a NetworkX adjacency list or a METIS file; with "
+        "directed_edges:FILE, each link goes from i to j. matrix:FILE reads the mixing matrix from a .npy or .csv "
+        "file, or from lines `i j weight`. alternating cycles through several graphs, as in "
+        "alternating:ring+edges:a.txt.",
+        registry=TOPOLOGIES,
+        shared=True,
+        is_main=True,
+        displaces=("mixing",),
+        takes_sparse=True,
+        names_files=True,
+        is_self_explanatory=True,
+    )
+    mixing_weights: str = _network(
+        "",
+        "Rule for the weights of the mixing matrix W. The default is metropolis_hastings on undirected graphs and "
+        "uniform on directed graphs. Where uniform is not doubly stochastic, the default is column_uniform or "
+        "row_uniform, if the algorithm allows it.",
+        registry=MIXING_WEIGHTS,
+        shared=True,
+        displaces=("mixing",),
+        takes_sparse=True,
+    )
+    message_loss: float = _network(
+        0.0,
+        "Probability with which a link fails in a round; the messages in both directions are then lost.",
+        minimum=0,
+        maximum=1,
+        absence="no message loss",
+        concerns_messages=True,
+        displaces=("mixing", "consensus"),
+        takes_sparse=True,
+    )
+    churn: str = _network(
+        "",
+        "Dropout of devices, as ON:OFF: with 60:20, a device stays online for 60 rounds on average, and then offline "
+        "for 20. Default: always online.",
+        absence="no churn",
+        displaces=("mixing", "consensus"),
+        takes_sparse=True,
+    )
+    participation: float = _network(
+        1.0,
+        "Partial participation: fraction of the devices that take part in a round, drawn anew in each round. The "
+        "others neither train nor send.",
+        minimum=0,
+        maximum=1,
+        positive=True,
+        absence="no partial participation",
+        neutral=1,
+        displaces=("mixing", "consensus"),
+        takes_sparse=True,
+    )
+    training_rates: str = _network(
+        "",
+        "Stragglers, as A:B: each device trains in a round only with some probability, which it draws once from "
+        "Beta(A, B), as in 0.5:0.5. Default: devices train in every round.",
+        absence="no stragglers",
+        displaces=("mixing", "consensus"),
+        takes_sparse=True,
+    )
+    link_rates: str = _network(
+        "",
+        "Sporadic links, as A:B: each link is used in a round only with some probability, which is drawn once from "
+        "Beta(A, B). Default: links are used in every round.",
+        absence="no sporadic links",
+        concerns_messages=True,
+        displaces=("mixing", "consensus"),
+        takes_sparse=True,
+    )
+    clock: str = _network(
+        "",
+        "Hardware profiles for which time and energy are simulated, joined by +: phones, broadband, lan, or the path "
+        "of a CSV file with your own profile. In phones:1:0.2, the devices' speeds are log-normal with σ = 1, and "
+        "each job's computing time varies with σ = 0.2. Runs in which time decides what is learned default to "
+        "phones:1.",
+        separator="+",
+        names_files=True,
+        blank_is_value=True,
+    )
+    byzantine: str = _network(
+        "",
+        "Attack and fraction of the Byzantine devices, as in flip:0.2 for sign flipping by 20 % of the devices. "
+        "Default: none.",
+        registry=ATTACKS,
+        alters="messages",
+        absence="no attack",
+        is_binding=True,
+        displaces=("mixing", "consensus"),
+    )
+
+    mixing: str = _mixing(
+        "average",
+        "Mixer (aggregation rule) for the values that devices send: soft decisions in distillation, otherwise "
+        "parameters. With --parameters_every, the same rule mixes soft decisions and parameters.",
+        registry=MIXERS,
+        absence="no robust aggregation",
+        neutral="average",
+        concerns_messages=True,
+        displaces=("consensus",),
+        takes_sparse=True,
+    )
+    parameter_mixing: str = _mixing(
+        "",
+        "Mixer for the parameters that --parameters_every exchanges; default: the same as --mixing.",
+        registry=MIXERS,
+        needs_any=("parameters_every",),
+    )
+    compressor: str = _mixing(
+        "",
+        "Compression of messages, by quantization or sparsification. K is the number of entries to keep or, if it is "
+        "below 1, their fraction. Default: none, except that --mixing=choco uses top_k:0.01 for parameters, "
+        "top_k:0.1 for soft decisions, and sign for logits. ef21 and beer use top_k:0.1, diana and marina use "
+        "unbiased_random_k:0.1, and lead uses bits:4.",
+        registry=COMPRESSORS,
+        absence="no compression",
+        concerns_messages=True,
+        displaces=("consensus",),
+        takes_sparse=True,
+    )
+    parameter_compressor: str = _mixing(
+        "",
+        "Compressor for the parameters that --parameters_every exchanges; default: the same as --compressor.",
+        registry=COMPRESSORS,
+        absence="no compression of parameters",
+        concerns_messages=True,
+        needs_any=("parameters_every",),
+    )
+    choco_step_size: float = _mixing(
+        0.0,
+        "γ: step size of CHOCO-Gossip, at most 1; with --consensus=gradient, it should be of the order of "
+        "--consensus_step_size. It is also the γ of beer and lead. 0 chooses it from the graph and from how much of a "
+        "message the compressor keeps.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        maximum=1,
+        zero_means="auto",
+        destabilizes=True,
+    )
+    coin_probability: float = _weight(
+        0.0,
+        "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1 in "
+        "scaffnew, and b/m in l_svrg, for minibatches of b out of m examples. In marina, 0 means the participation "
+        "divided by 1 + ω for a compressor with the variance ω, but at most b/(m + b).",
+        maximum=1,
+    )
+    memory_step_size: float = _weight(
+        0.0,
+        "α: step size with which the memory of diana or lead follows the compressed messages. 0 means 0.5 in lead, and "
+        "in diana 1/(1 + ω) for a compressor with the variance ω.",
+        maximum=1,
+    )
+    momentum: float = _mixing(
+        0.9,
+        "β: momentum coefficient, the fraction of its momentum that a device keeps in a round.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        maximum=1,
+        takes_sparse=True,
+    )
+    message_fraction: float = _mixing(
+        1.0, "Fraction of the parameters in each message.", minimum=0, maximum=1, positive=True
+    )
+    schedule_by_age: bool = _mixing(
+        False,
+        "Whether the learning rate schedule follows the age of a model (how much it has been trained) instead of the "
+        "round.",
+    )
+    push_period: int = _mixing(
+        1,
+        "Rounds between two messages of a device in gossip learning; each device starts in a random round.",
+        unit="rounds",
+        minimum=0,
+        positive=True,
+    )
+    message_delay: int = _mixing(
+        0,
+        "Longest delay of a message; each delay is drawn uniformly from 0 to this number.",
+        unit="rounds",
+        minimum=0,
+        absence="no message delay",
+        concerns_messages=True,
+        displaces=("consensus",),
+        takes_sparse=True,
+    )
+    proximal_weight: float = _weight(
+        0.1,
+        "μ: weight of the proximal term, which pulls devices toward the parameters that they received.",
+        symbol="μ",
+        destabilizes=True,
+    )
+    head_steps: int = _mixing(
+        10,
+        "Steps (or epochs) on the head of a model, its last layer, for each step (or epoch) on its body.",
+        minimum=0,
+        positive=True,
+    )
+    head: str = _mixing(
+        "",
+        "Layers that stay on each device as its personal head, by their names in the model, joined by +, as in "
+        "fc1+fc2. Default: the last matrix multiplication, and the parameters that follow it.",
+        separator="+",
+    )
+    server_step_size: float = _weight(
+        1.0, "η_g: global step size, by which the server scales the mean update of the devices.", destabilizes=True
+    )
+    client_selection: str = _mixing(
+        "uniform",
+        "How the server selects devices under --participation: uniformly, in proportion to their numbers of examples, "
+        "or by Power-of-Choice, which samples FACTOR times as many candidates as it needs and takes those with the "
+        "highest reported loss.",
+        registry=SELECTIONS,
+        absence="no client selection",
+        neutral="uniform",
+        takes_sparse=True,
+    )
+    server_optimizer: str = _mixing(
+        "",
+        "Optimizer of the server (FedOpt), by its Optax name; it treats the negative mean update of the devices as a "
+        "gradient. Default: none, so the server takes the average.",
+        registry=OPTIMIZERS,
+    )
+    server_learning_rate: float = _weight(
+        0.0,
+        "Learning rate of the server; 0 means 1 for --server_optimizer=sgd, momentum or nesterov, 0.001 for feddf, 0.6 "
+        "for the mixing rate of fedasync, and otherwise 0.01.",
+        zero_means="auto",
+        destabilizes=True,
+        takes_sparse=True,
+    )
+    server_epsilon: float = _weight(
+        1e-3,
+        "τ: constant in the denominator of an adaptive --server_optimizer.",
+        positive=True,
+        shared=True,
+        needs_any=("server_optimizer",),
+        takes_sparse=True,
+    )
+    server_epochs: int = _mixing(1, "Epochs for which the server trains in each round.", minimum=0, positive=True)
+    extra_loss_weight: float = _weight(
+        1.0,
+        "Weight of the algorithm's additional loss term, such as the contrastive loss of MOON or the prototype loss "
+        "of FedProto.",
+        destabilizes=True,
+    )
+    contrastive_temperature: float = _weight(0.5, "τ: temperature of the contrastive loss.", positive=True)
+    mutual_weight: float = _weight(
+        0.5,
+        "w: weight of the KL divergence between a device's model and its proxy model; the private loss has the weight "
+        "1 - w.",
+        maximum=1,
+    )
+    sharing_rate: float = _weight(1.0, "ε: step size toward the neighbours' soft decisions.", destabilizes=True)
+    divergence_threshold: float = _mixing(
+        1.0,
+        "Δ: threshold of dynamic averaging. A device reports a violation if its squared distance from the last common "
+        "parameters exceeds Δ.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        maximum=math.inf,
+    )
+    balancing: str = _mixing(
+        "one",
+        "How many devices the coordinator of dynamic averaging polls at a time after a violation.",
+        registry=BALANCING,
+    )
+    check_every: int = _mixing(
+        10, "Rounds between two checks of --divergence_threshold.", unit="rounds", minimum=0, positive=True
+    )
+    ridge: float = _weight(0.0, "ν: weight of the ridge (L2) penalty on the coefficients of each device.")
+
+    update_clipping_norm: float = _mixing(
+        0.0,
+        "S: norm to which the server clips each device's update, against backdoors or for --client_epsilon; 0 means 1 "
+        "with --client_epsilon, and otherwise no clipping.",
+        minimum=0,
+        absence="no clipping of updates",
+    )
+
+    concurrency: int = _timed(
+        0, "Number of devices that train at the same time; 0 means all.", minimum=0, zero_means="all"
+    )
+    buffer_size: int = _timed(10, "K: number of updates that the server collects in a round.", minimum=0, positive=True)
+    staleness_weight: str = _timed(
+        "polynomial",
+        "Weight of an update that is τ rounds old: 1, (1 + τ)^-EXPONENT with the default 0.5, or 1 / (1 + SLOPE (τ - "
+        "TOLERATED)) beyond τ = TOLERATED, with the defaults 10 and 4.",
+        registry=STALENESS_WEIGHTS,
+    )
+    deadline: float = _timed(
+        0.0,
+        "Simulated seconds after which a server ends a round, and ignores the devices that are late; 0 means none.",
+        unit="seconds",
+        minimum=0,
+        maximum=math.inf,
+        absence="no deadline",
+    )
+    over_selection: float = _timed(
+        0.0,
+        "Additional devices that a server draws, as a fraction of those of --participation, as in 0.3. It ends the "
+        "round as soon as the usual number has answered.",
+        minimum=0,
+        absence="no over-selection",
+    )
+
+    consensus: str = _distillation(
+        "gradient",
+        "Consensus rule, by which devices turn their neighbours' soft decisions (soft labels) into distillation "
+        "targets. Write your own with @ddjax.consensus_rule.",
+        registry=CONSENSUS,
+        is_self_explanatory=True,
+    )
+    consensus_step_size: float = _strength(
+        0.0,
+        "ζ: step size of the consensus; 0 means 0.5, or less if 0.5 could be unstable on the graph.",
+        zero_means="auto",
+        displaces=("consensus",),
+        destabilizes=True,
+    )
+    consensus_step_size_schedule: str = _distillation(
+        "constant",
+        "Schedule of the consensus step size ζ. The time constant TAU, in rounds, defaults to a tenth of the run.",
+        registry=SCHEDULES,
+        displaces=("consensus",),
+    )
+    uniform_start: bool = _distillation(
+        False,
+        "Whether a device's estimate of the mean soft decision starts uniform over the classes, instead of at its own "
+        "first soft decision.",
+        takes_sparse=True,
+    )
+    distillation_weight: float = _strength(
+        10.0,
+        "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). A "
+        "weight that you give is constant, unless you also give --polyak_limit.",
+        default_text="adaptive, as --polyak_limit describes: at most 10, or 6 for distillation with --augment",
+        shared=True,
+        destabilizes=True,
+    )
+    polyak_limit: float = _strength(
+        0.0,
+        "c: limit on the distillation weight in each step, as a multiple of Polyak's step size; 0 means the paper's "
+        "constant weight. Without --distillation_weight, the default is 1. The limit needs SGD, with or without "
+        "momentum, and a model without BatchNorm. With the default learning rate of a regression, it is halved.",
+        is_omitted_at_zero=True,
+    )
+    position_mask: str = _distillation(
+        "",
+        "Name of the input, such as attention_mask, that is 0 at the positions which distillation leaves out. It needs "
+        "--loss and a dictionary of inputs.",
+    )
+    divergence: str = _distillation(
+        "squared_euclidean",
+        "Distillation loss: the divergence between a device's soft decisions and their targets; regression allows "
+        "only squared_euclidean. In dual_distillation, squared_euclidean compares logits.",
+        registry=DIVERGENCES,
+        needs_classes=True,
+    )
+    temperature: float = _distillation(
+        1.0,
+        "Softmax temperature of the soft decisions in the distillation loss (classification only); "
+        "augmented_distillation teaches at twice this value. Evaluation and predict always use 1.",
+        shared=True,
+        idle_warning="its training takes no softmax at this temperature",
+        role=Role.HYPERPARAMETER,
+        minimum=MIN_TEMPERATURE,
+        neutral=1,
+        needs_classes=True,
+        takes_sparse=True,
+    )
+    parameters_every: int = _distillation(
+        0,
+        "Rounds between two exchanges of parameters among neighbours with the same model; 0 means that devices "
+        "send only soft decisions.",
+        unit="rounds",
+        minimum=0,
+    )
+    proxy: str = _distillation(
+        "",
+        "Small proxy model that each device trains beside its own model, and uses for all communication. Default: "
+        "none; fml uses the first of --models.",
+        registry=MODELS,
+        alters="models",
+        blank_is_value=True,
+    )
+    server_model: str = _distillation(
+        "",
+        "Model at the server of a protocol that has one. Default: the model that the protocol names.",
+        registry=MODELS,
+    )
+    ablate: str = _distillation(
+        "",
+        "Components of dual distillation to leave out in an ablation, joined by +: duals, whitening, mixup, "
+        "polyak_step, common_start.",
+        separator="+",
+    )
+    views: str = _distillation(
+        "",
+        "Random views of the reference examples on which devices teach each other. Default: images (shifts, flips and "
+        "CutMix) if all models are CNNs on images, plain for tokens, and otherwise mixtures of two examples.",
+        registry=VIEWS,
+    )
+    fit_iterations: int = _distillation(
+        20,
+        "Iterations of LSQR (conjugate gradients) with which a student fits the mean message of a round.",
+        minimum=0,
+        positive=True,
+    )
+    distillation_epochs: int = _distillation(
+        1, "Epochs of distillation on the reference examples of each round.", minimum=0, positive=True
+    )
+    pretraining_steps: int = _distillation(
+        0,
+        "Supervised pretraining steps on the labelled reference set, before the first round. The reference set must "
+        "be drawn from the training data; only these steps see its labels.",
+        unit="steps",
+        minimum=0,
+    )
+    warmup_steps: int = _distillation(
+        0,
+        "Steps on each device's own examples, after the pretraining and before the first exchange.",
+        unit="steps",
+        minimum=0,
+    )
+    sharpening_temperature: float = _distillation(
+        0.1,
+        "Softmax temperature with which the server sharpens the mean soft decision.",
+        role=Role.HYPERPARAMETER,
+        minimum=MIN_TEMPERATURE,
+    )
+    knowledge_step_size: float = _strength(
+        0.1,
+        "Step size of KT-pFL's knowledge coefficients, which say how much each device learns from each other.",
+        destabilizes=True,
+    )
+    knowledge_penalty: float = _strength(0.5, "Weight of the penalty that keeps the knowledge coefficients near 1 / N.")
+    homogenize_after: int = _distillation(
+        500,
+        "Rounds of D-SGD after which the devices of IDKD label the reference set.",
+        unit="rounds",
+        minimum=0,
+        positive=True,
+    )
+    detector: str = _distillation(
+        "msp",
+        "Out-of-distribution detector by which a device picks the reference examples that it labels: maximum softmax "
+        "probability (msp, msp_roc) or energy (energy_roc). The threshold is --confidence_threshold for msp; "
+        "otherwise, it is the value that best separates the device's own examples from the reference examples.",
+        registry=DETECTORS,
+    )
+    confidence_threshold: float = _distillation(
+        0.98,
+        "A device labels a reference example if its maximum softmax probability exceeds this threshold.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        maximum=1,
+    )
+    reference_batch_size: int = _distillation(
+        64,
+        "b: number of reference examples on which devices exchange predictions in each round; 0 means the whole "
+        "reference set.",
+        unit="examples",
+        minimum=0,
+        shared=True,
+        zero_means="all",
+        takes_sparse=True,
+    )
+
+    loss_function: str = _training(
+        "",
+        "Your own loss, a function (outputs, y) that returns a scalar or a value for each example: its name in a file "
+        "of --include or, in Python, the function itself. Your model and the loss then get the data as they are. "
+        "Default: cross-entropy for classification, and the squared error for regression.",
+        alters="loss",
+    )
+    optimizer: str = _training(
+        "sgd",
+        "Optimizer, by its Optax name.",
+        registry=OPTIMIZERS,
+        shared=True,
+        is_main=True,
+        displaces=("learning_rate", "weight_decay"),
+        takes_sparse=True,
+    )
+    learning_rate: float = _training(
+        0.0,
+        "η: learning rate of local training; 0 means 0.05 for SGD and 0.001 for Adam. SGD gets less in regression and "
+        "for large inputs, and other adaptive optimizers get their customary rates.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        shared=True,
+        is_main=True,
+        zero_means="auto",
+        displaces=("optimizer",),
+        takes_sparse=True,
+    )
+    learning_rate_schedule: str = _training(
+        "constant",
+        "Schedule of the learning rate η over the rounds. For example, steps:0.1:800+1200 multiplies η by 0.1 after "
+        "800 and after 1200 rounds, and cosine:100 warms up for 100 rounds before it decays. The time constant TAU, "
+        "in rounds, defaults to a tenth of the run.",
+        registry=SCHEDULES,
+        shared=True,
+        takes_sparse=True,
+    )
+    learning_rate_warmup: int = _training(
+        0,
+        "Rounds in which η rises linearly to the value of its schedule.",
+        unit="rounds",
+        minimum=0,
+        shared=True,
+        takes_sparse=True,
+    )
+    sam_radius: float = _training(
+        0.0,
+        "ρ: radius of sharpness-aware minimization (SAM), which doubles the cost of a step; 0 means 0.1 for fedsam, "
+        "0.01 for dfedsam, and no SAM for other algorithms.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        is_omitted_at_zero=True,
+        takes_sparse=True,
+    )
+    gradient_noise: float = _training(
+        0.0,
+        "σ²: expected squared norm of the Gaussian noise that is added to the gradient of each local step.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        is_omitted_at_zero=True,
+        takes_sparse=True,
+    )
+    l1_penalty: float = _penalty(
+        0.0, "Weight of the penalty ‖θ‖₁, for methods that have a proximal step.", absence="no L1 penalty"
+    )
+    nonconvex_penalty: float = _penalty(
+        0.0,
+        "Weight of the penalty Σ θ_i²/(1 + θ_i²) in each device's loss.",
+        is_omitted_at_zero=True,
+        takes_sparse=True,
+    )
+    weight_decay: float = _training(
+        0.0,
+        "λ: weight decay, as in PyTorch. It is decoupled in optimizers such as adamw; in the others, λ times the "
+        "parameters is added to the gradient. 0 means the optimizer's default, which is usually no decay.",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        is_omitted_at_zero=True,
+        takes_sparse=True,
+    )
+    augment: str = _training(
+        "",
+        "Data augmentation of private images in each step, joined by +, as in crop:4+flip. The paper's "
+        "distillation, its server, asynchronous and dual variants and FedDF also augment their reference minibatch. "
+        "Test images stay as they are. Default: none.",
+        registry=AUGMENTATIONS,
+        separator="+",
+        blank_is_value=True,
+    )
+    logit_adjustment: float = _training(
+        0.0,
+        "τ: strength of logit adjustment, a remedy for label skew. The private loss adds τ times the logarithms of a "
+        "device's class frequencies to the logits, so that the model does not learn the local class imbalance; 1 "
+        "gives the balanced softmax.",
+        minimum=0,
+        shared=True,
+        needs_classes=True,
+        takes_sparse=True,
+    )
+    batch_size: int = _training(
+        16,
+        "Minibatch size of local training; 0 means all examples of the device.",
+        unit="examples",
+        minimum=0,
+        shared=True,
+        is_main=True,
+        zero_means="all",
+        takes_sparse=True,
+    )
+    local_steps: int = _training(
+        1,
+        "Local optimizer steps per round.",
+        minimum=0,
+        positive=True,
+        shared=True,
+        excludes="local_epochs",
+        is_main=True,
+        displaces=("local_epochs",),
+        takes_sparse=True,
+    )
+    local_epochs: int = _training(
+        0,
+        "Local epochs per round, as an alternative to --local_steps; with 0, --local_steps applies.",
+        minimum=0,
+        shared=True,
+        displaces=("local_steps",),
+        takes_sparse=True,
+    )
+    personal_steps: int = _training(
+        0,
+        "Steps of local fine-tuning (personalization) after the last round. Each device starts from its own or the "
+        "server's model, and is then evaluated again on its local test set; this needs --private_test.",
+        role=Role.EVALUATION,
+        unit="steps",
+        minimum=0,
+        takes_sparse=True,
+    )
+    clipping_norm: float = _training(
+        1.0,
+        "C: norm to which DP-SGD (--epsilon) clips the gradient of each private example.",
+        role=Role.DATA,
+        minimum=0,
+        positive=True,
+        absence="no privacy",
+        needs_any=("epsilon",),
+    )
+
+    epsilon: float = _privacy(
+        0.0,
+        "ε: differential privacy guarantee of each device for the whole run, enforced by DP-SGD (gradient clipping "
+        f"and noise); 0 turns DP-SGD off. It needs dp-accounting: {install_hint('privacy')}.",
+        minimum=0,
+        maximum=100,
+        shared=True,
+        alters="steps",
+        symbol="ε",
+        absence="no privacy",
+        privacy_level="example-level",
+        is_binding=True,
+        displaces=("local_epochs",),
+        needs_any=("epsilon",),
+    )
+    client_epsilon: float = _privacy(
+        0.0,
+        "ε: differential privacy guarantee for all data of each client, enforced by clipping and noise at a trusted "
+        "server (DP-FedAvg); 0 turns it off. It needs dp-accounting, as --epsilon does.",
+        role=Role.PROGRAM,
+        minimum=0,
+        maximum=100,
+        symbol="ε",
+        absence="no privacy",
+        privacy_level="client-level",
+        is_binding=True,
+        takes_sparse=True,
+    )
+    delta: float = _privacy(
+        1e-5,
+        "δ: failure probability of the (ε, δ) guarantee; keep it below 1 divided by the number of examples of any "
+        "device or, for --client_epsilon, by the number of devices.",
+        minimum=0,
+        maximum=1,
+        positive=True,
+        absence="no privacy",
+        needs_any=("epsilon", "client_epsilon", "audit"),
+        takes_sparse=True,
+    )
+    audit: bool = _privacy(
+        False,
+        "Whether to run a membership-inference attack after the last round, which measures how well an attacker who "
+        "sees the messages can identify the training examples; needs --private_test.",
+    )
+
+    output_dir: str = _output(
+        "",
+        "New or empty folder for the results; default runs/<algorithm>-<dataset>-<time>.",
+        sweep=Sweep.NEVER,
+        is_main=True,
+    )
+    eval_every: int = _output(
+        100,
+        "Rounds between two evaluations.",
+        role=Role.EVALUATION,
+        unit="rounds",
+        minimum=0,
+        positive=True,
+        is_main=True,
+        takes_sparse=True,
+    )
+    metrics: str = _output(
+        "",
+        "Additional metrics, joined by +. f1_macro, roc_auc, perplexity and confusion (a confusion matrix) are "
+        "measured after the last round. Your own functions (outputs, y) are measured in every evaluation: name them in "
+        "a file of --include or, in Python, pass a dictionary of them.",
+        role=Role.EVALUATION,
+        separator="+",
+    )
+    target_accuracy: str = _output(
+        "",
+        "Comma-separated mean accuracies, as in 0.6,0.7; the summary says when each was reached and after how many "
+        "bytes.",
+        sweep=Sweep.WHOLE,
+        needs_classes=True,
+        separator=",",
+    )
+    checkpoint_every: int = _output(
+        0,
+        "Rounds between two checkpoints, a multiple of --eval_every; 0 leaves them to --checkpoint_minutes.",
+        unit="rounds",
+        minimum=0,
+        sweep=Sweep.NEVER,
+    )
+    checkpoint_minutes: float = _output(
+        10.0,
+        "Minutes after which a run with a folder writes its next checkpoint; 0 switches this off.",
+        unit="minutes",
+        minimum=0,
+        sweep=Sweep.NEVER,
+    )
+    model_megabytes: int = _output(
+        2**31 - 1,
+        "Limit in MB on the trained models that the run saves in its subfolder `models`. If the models of all devices "
+        "exceed it, the run saves those of evenly spaced devices.",
+        default_text="no limit",
+        minimum=0,
+        sweep=Sweep.NEVER,
+    )
+    resume: bool = _output(False, "Whether to continue from the last checkpoint in --output_dir.", sweep=Sweep.NEVER)
+    tensorboard: bool = _output(
+        False,
+        "Whether to also log metrics, settings and figures for TensorBoard. To install TensorBoard, "
+        f"{install_hint('tensorboard')}.",
+        sweep=Sweep.WHOLE,
+    )
+
+    device_chunk: int = _execution(
+        0,
+        "Number of simulated devices that one accelerator trains in parallel (with vmap); 0 picks a number for the "
+        "model and backend.",
+        unit="devices",
+        minimum=0,
+        zero_means="auto",
+        is_strategy=True,
+    )
+    mixing_product: str = _execution(
+        "",
+        "Execution strategy for multiplying by the mixing matrix W: dense (a matrix multiplication), gather (a sparse "
+        "sum over neighbours), or shift (a sum of circular shifts, for circulant graphs such as a ring). Default: the "
+        "fastest for the graph, the message size and the hardware.",
+        role=Role.PROGRAM,
+        shared=True,
+        is_strategy=True,
+        takes_sparse=True,
+    )
+    convolution: str = _execution(
+        "",
+        "Execution strategy for convolutions: kernels (compiled for this CPU), products (as matrix multiplications) or "
+        "native (by the backend). Default: native on a GPU or TPU, and kernels on a CPU, or products if there is no "
+        "C++ compiler.",
+        role=Role.PROGRAM,
+        is_strategy=True,
+        takes_sparse=True,
+    )
+    micro_batch: int = _execution(
+        0,
+        "Examples in one forward and backward pass, whose gradients are accumulated over the minibatch; 0 picks a "
+        "number for the model and backend.",
+        role=Role.PROGRAM,
+        unit="examples",
+        minimum=0,
+        shared=True,
+        zero_means="auto",
+        is_strategy=True,
+        takes_sparse=True,
+    )
+    precision: str = _execution(
+        "float32",
+        "Precision of matrix multiplications in training: float32, tf32 or bfloat16, with the consensus in float32; "
+        "or float64 for everything.",
+        role=Role.PROGRAM,
+        takes_sparse=True,
+    )
+    host_devices: int = _execution(
+        0,
+        "Number of JAX host devices into which a CPU is divided to work in parallel; 0 means up to one per core.",
+        minimum=0,
+        sweep=Sweep.WHOLE,
+    )
+    coordinator_address: str = _execution(
+        "",
+        "Address host:port of process 0, if several processes share a run; auto if JAX finds the address by itself "
+        "(Slurm, Open MPI, …).",
+        sweep=Sweep.NEVER,
+    )
+    num_processes: int = _execution(0, "Number of processes that share the run.", sweep=Sweep.NEVER)
+    process_id: int = _execution(
+        -1, "Number of this process, from 0; process 0 writes the files, and the others are silent.", sweep=Sweep.NEVER
+    )
+    autotune: bool = _tuning(
+        False,
+        "Whether to time several execution strategies before training, for up to ten minutes, and to use the fastest. "
+        "It tunes --convolution, --device_chunk, --micro_batch, --mixing_product and --cuda_graph, unless you set "
+        "them, and caches the result for this program and hardware.",
+    )
+    cuda_graph: bool = _tuning(
+        False,
+        "Whether a GPU runs the whole loop over rounds as one CUDA graph, which may speed up short rounds.",
+        is_strategy=True,
+    )
+
+    # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
+    # included the file that declares them.
+    added: tuple[tuple[str, Any], ...] = dataclasses.field(default=())
+    # The `participation` of an algorithm that samples its clients itself; `resolve_settings` moves it here.
+    sampled_fraction: float = dataclasses.field(default=1.0, repr=False)
+    # The default learning rate that a resumed run chose at its start.
+    resumed_rate: float | None = dataclasses.field(default=None, repr=False)
+
+    _present = frozenset[str]()  # names of the constructor's arguments, even if their values equal the defaults
+    _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
+
+    if not TYPE_CHECKING:  # which would accept misspelled attributes
+
+        def __getattr__(self, name: str) -> Any:
+            if name in (added := dict(self.added)):
+                return added[name]
+            if field := select_parameters(self).get(name) or ADDED_SETTINGS.get(name):
+                return field.default
+            raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore the identity of defaults, by which `dataclasses.replace` tells them from given values."""
+        defaults = {name: field.default for name, field in builtin_fields(self).items()}
+        same = {name: x for name, x in defaults.items() if type(state.get(name)) is type(x) and state[name] == x}
+        vars(self).update(state | same)
+
+    def __eq__(self, settings: object) -> bool:
+        """Compare all fields; a Python object differs from a registered component of the same name."""
+
+        def identify(value: Any) -> tuple:
+            return value, {named.digest for named in bound_objects(value) if named.digest}
+
+        return type(settings) is type(self) and all(
+            identify(getattr(self, field.name)) == identify(getattr(settings, field.name))
+            for field in dataclasses.fields(self)
+        )
+
+    def builtin(self, name: str) -> Any:
+        """Return the value of a built-in setting, as the attribute of that name does."""
+        return getattr(self, name)
+
+    def check(self) -> None:
+        """Reject values that are invalid for every algorithm and dataset.
+
+        Raises:
+          InputError: a value has the wrong type or is out of bounds, or two settings contradict each other.
+        """
+        for name, field in setting_fields(self).items():
+            field.check(getattr(self, name))
+        if self.checkpoint_every % self.eval_every:
+            raise InputError(
+                f"checkpoint_every {self.checkpoint_every} is not a multiple of eval_every {self.eval_every}"
+            )
+        if self.local_steps != 1 and self.local_epochs:
+            raise InputError("give --local_steps or --local_epochs, not both")
+        self.target_accuracies()
+
+    def target_accuracies(self) -> list[float]:
+        """Return the comma-separated numbers in `target_accuracy`; raise `InputError` unless all are in (0, 1]."""
+        try:
+            targets = [float(target) for target in self.target_accuracy.split(",") if target]
+        except ValueError:
+            targets = [math.nan]
+        if not all(0 < target <= 1 for target in targets):
+            raise InputError(f"target_accuracy takes comma-separated numbers in (0, 1], got {self.target_accuracy!r}")
+        return targets
+
+    def values(self) -> dict[str, Any]:
+        """Return name → JSON-compatible value, for every built-in setting and every parameter that is set."""
+        fields = setting_fields(self)
+        added = dict(self.added)
+        keys = [key for key, field in fields.items() if key in vars(self) or key in added or key != field.name]
+        values = {fields[key].name: fields[key].cast(getattr(self, key)) for key in keys}
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
+
+
+class ObjectiveSettings(Settings):
+    """Settings of a run in a convergence study, in which all algorithms must minimize the same objective.
+
+    `weight_decay` is then a penalty in the loss, and the name of a model such as `least_squares` determines the task.
+    """
+
+
+def select_fields(read: Callable[[Field], T]) -> dict[str, T]:
+    """Return name → `read(field)` for the built-in settings for which that is true or not empty."""
+    return {name: value for name, field in builtin_fields(Settings).items() if (value := read(field))}
+
+
+@cache
+def list_derived_fields(settings: type) -> frozenset[str]:
+    """Return the names of the fields that ddjax fills in, and that are therefore no flags or keywords."""
+    return frozenset(field.name for field in dataclasses.fields(settings) if not field.metadata) - {"added"}
+
+
+def knows_given_names(settings: Settings) -> bool:
+    """Return whether settings can tell a given value from an equal default, which a copy cannot."""
+    return bool(settings._present)
+
+
+def list_given_names(settings: Settings) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the names that the constructor got, and those of them that came only from a flag file.
+
+    A copy does not know them, so a value that differs from its default counts as given, too.
+    """
+    defaults = Settings().values()
+    changed = {name for name, value in settings.values().items() if value != defaults.get(name)}
+    return settings._present | changed, settings._inherited

@@ -1,0 +1,276 @@
+"""Translation of a `sweep.json`, and the matching of its runs with those that this version plans."""
+
+import dataclasses
+import functools
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
+from ddjax.settings.conditions import BINDING, escapes_condition
+from ddjax.settings.distillation_weight import OPTAX_PRESET
+from ddjax.settings.fields import Deferred
+from ddjax.settings.grids import ANNOTATIONS
+from ddjax.settings.settings import Settings
+from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates
+from ddjax.storage.migration.names import rename_presets, rename_settings
+from ddjax.storage.migration.origins import ORIGIN, Origin, has_first_format, read_origin
+from ddjax.storage.migration.runs import load_stored_config, reset_replaced_settings, upgrade_flags
+from ddjax.version import FORMAT
+
+# Key of a translated plan, which stays when the plan is written. Its value maps the name of each run that keeps earlier
+# defaults to the names of these settings.
+KEPT = "kept_defaults"
+_OF_REVISION_2 = "l1_penalty"  # since this setting exists, runs list the same settings as used as they do today
+# Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
+# FedMD and its like have gained the compressor in 0.12.
+_GAINED = {"compressor", "sample_rate", "target_column", "ignore_columns", "input_key", "encoding", "comment", "task"}
+_GAINED |= {"data_dir", "keep_columns", "example_unit"}
+_FIRST_RATE = 0.05  # the default learning rate of the first format, which its runs recorded as if it were given
+
+
+def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return today's form of the content of the `sweep.json` in a folder; a translated plan also has its `Origin`.
+
+    Raises:
+      InputError: a later release wrote the plan.
+    """
+    origin = read_origin(stored, next(iter(stored["cells"].values()), {}))
+    if origin.format == FORMAT:
+        return dict(stored)
+    is_first = "began" in stored or origin.format == 1
+    cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
+    finished = {_identify_texts(values): name for name, values in cells.items() if (folder / "cells" / name).is_dir()}
+    read_sample = functools.cache(lambda name: load_stored_config(folder / "cells" / name) if name else {})
+    restored = {}
+    for name, values in cells.items():
+        sample = read_sample(finished.get(_identify_texts(values)))
+        defaults = find_earlier_defaults(values, origin.defaults, sample)
+        if "study_settings" in values or sample.get("data", {}).get("task") == "regression":
+            defaults.pop("learning_rate", None)  # which differs between seeds
+        if is_first and values.get("learning_rate") == _FIRST_RATE:
+            defaults["learning_rate"] = _FIRST_RATE
+        values |= {"uniform_start": False if has_estimates(values) else None} | defaults
+        if defaults:
+            restored[name] = [*defaults]
+    plan = {**stored, "cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
+    if "presets" in stored:
+        unrecorded = {OPTAX_PRESET: 0.0} if origin.defaults <= 5 else {}
+        plan["presets"] = unrecorded | rename_presets(stored["presets"])
+    # Of the commits without a version of their own, only the last wrote checkpoints, for which the revision counts.
+    version = stored["versions"]["ddjax"]
+    return plan | {"revision": 3 if ".dev" in version else int(version.split(".")[1])}
+
+
+def _identify_texts(values: Mapping[str, Any]) -> tuple:
+    """Return a key that is equal for the runs with the same data, models, optimizer and graph."""
+    return tuple((name, value) for name, value in values.items() if isinstance(value, str))
+
+
+def _upgrade_values(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Translate the settings of a run into `SweepRun.values` with `target_accuracy`; its `folder` need not exist."""
+    flags: Mapping[str, Any] = {"algorithm": "", **stored}
+    if flags["algorithm"] == "fedmd":
+        # Commit 0d0a73a continued sweeps of the first format, and listed their `fedmd` as if it were its own.
+        recorded = load_stored_config(folder).get("flags", flags)
+        flags = recorded if has_first_format(recorded) else flags
+    reset = reset_replaced_settings(flags)
+    if reset and load_stored_config(folder).get("revision", 0) < 3:
+        flags = {**flags, **reset}
+    values = {name: value for name, value in upgrade_flags(flags).items() if value is not None}
+    parameters = values.keys() - Settings.__dataclass_fields__.keys() - {*ANNOTATIONS}
+    # Without the user's code, the settings cannot be resolved again.
+    may_need_code = "include" in flags or (parameters and not has_first_format(flags))
+    if not flags["algorithm"] or may_need_code or _OF_REVISION_2 in flags:
+        return rename_settings(flags)
+    settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
+    label = {name: stored[name] for name in ANNOTATIONS if name in stored}
+    return used_values(Settings(**settings)) | label | {"target_accuracy": stored.get("target_accuracy", "")}
+
+
+def list_needed_configs(stored: Mapping[str, Any]) -> list[str]:
+    """Return the runs whose `config.json` `upgrade_plan` needs, besides one of all that differ only in numbers."""
+    if "format" in stored:
+        return []
+    runs = {name: {"algorithm": "", **values} for name, values in stored.get("cells", {}).items()}
+    return [name for name, flags in runs.items() if flags["algorithm"] == "fedmd" or reset_replaced_settings(flags)]
+
+
+def sketch_config(plan: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Make what `find_corrections` needs of a `config.json`, for a run that has begun but has no record."""
+    values = {name: value for name, value in plan["cells"][name].items() if value is not None}
+    config = {key: value for key, value in plan.items() if key != "cells"}
+    return config | {
+        "flags": Settings().values() | values,
+        "include": values.get("include", ""),
+        "identities": {record["label"]: record for record in plan.get("identities", ())},
+        "data": {},
+        "picked": {},
+    }
+
+
+def list_requested_names(plan: Mapping[str, Any]) -> set[str]:
+    """Return the names that this version gives to the runs of the command of a translated plan; else an empty set."""
+    names = plan["cells"] if KEPT in plan else ()
+    requested = {name: _reset_kept(plan["cells"][name], plan[KEPT].get(name, ())) for name in names}
+    return {
+        hashed_run_name(values | {"target_accuracy": None}) + split_copy(name)[1] for name, values in requested.items()
+    }
+
+
+def _reset_kept(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {**values, **{name: BUILTIN_LISTED[name].default for name in names}}
+
+
+def keep_defaults(
+    runs: Sequence[SweepRun], saved: Mapping[str, dict[str, Any]], plan: Mapping[str, Any]
+) -> list[SweepRun]:
+    """Give the planned `runs` the earlier defaults of the `saved` runs that differ from them at most in the seed."""
+    configurations = {}
+    for name, settings in plan.get(KEPT, {}).items():
+        requested = _reset_kept(saved[name], settings) | {"seed": 0}
+        configurations[repr(requested)] = requested, {setting: saved[name][setting] for setting in settings}
+
+    def keep(run: SweepRun) -> SweepRun:
+        for requested, defaults in configurations.values():
+            seeded = requested | {"seed": run.values["seed"]}
+            has_its_name = hashed_run_name(seeded | {"target_accuracy": None}) == split_copy(run.name)[0]
+            if has_its_name or not _classify_differences(seeded, run).changed:
+                values = run.values | defaults
+                name = hashed_run_name(values) + split_copy(run.name)[1]
+                return run._replace(name=name, settings=dataclasses.replace(run.settings, **defaults), values=values)
+        return run
+
+    return [*map(keep, runs)]
+
+
+def explain_mismatch(stored: Mapping[str, Any], runs: Sequence[SweepRun], plan: Mapping[str, Any]) -> str:
+    """Return why the command of a stored run no longer plans it, if a correction is the cause; else an empty text."""
+    if ORIGIN not in plan or Origin(**plan[ORIGIN]).defaults >= 12 or stored.get("compressor") is not None:
+        return ""
+    if not any(_classify_differences(stored, run).changed == {"compressor"} for run in runs):
+        return ""
+    return (
+        f"it has results with an error that ddjax 0.12 has corrected (a shared --compressor did not reach "
+        f"{stored['algorithm']}); finish it with ddjax 0.12.0, or repeat it in a new folder"
+    )
+
+
+def match_stored_runs(
+    path: Path, saved: Mapping[str, dict[str, Any]], runs: Sequence[SweepRun], plan: Mapping[str, Any]
+) -> tuple[list[SweepRun], dict[str, dict[str, Any]]]:
+    """Find the runs that another version of ddjax has planned from the same command under other names.
+
+    Args:
+      path: folder of the sweep.
+      saved: name → values, for the runs in that folder.
+      runs: the runs that this process has planned.
+      plan: result of `upgrade_plan`.
+
+    Returns:
+      The `runs`, with the stored name wherever a stored run is the same, and the finished runs that keep their values.
+    """
+    runs = list(runs)
+    planned_names = {run.name for run in runs}
+    earlier: dict[str, dict[str, Any]] = {}
+    for name, stored in saved.items():
+        if name in planned_names:
+            continue
+        is_left_out = KEPT in plan and _lacks_condition(stored, saved.values(), runs)
+        if is_left_out or any(_lacks_participation(stored, run) for run in runs):
+            earlier[name] = stored
+            continue
+        if not (path / "cells" / name).is_dir():  # only results are worth keeping under their earlier values
+            continue
+        for number, run in enumerate(runs):
+            if split_copy(run.name)[1] != split_copy(name)[1]:  # the runs are copies for different labels
+                continue
+            differences = _classify_differences(stored, run)
+            if differences.changed:
+                continue
+            has_own_entry = run.name in saved
+            if differences.exist or has_own_entry:
+                earlier[name] = stored
+            if not has_own_entry and _can_reuse(run, differences):
+                runs[number] = run._replace(name=name)
+                break
+    return runs, earlier
+
+
+class _Differences(NamedTuple):
+    """The settings in which a stored run differs from a planned run, by the cause of the difference.
+
+    Attributes:
+      idle: settings without effect, which an earlier release listed nevertheless.
+      omitted: settings that an earlier release did not pass to the algorithm (see `AlgorithmEntry.supplied`).
+      changed: all other settings; any of them shows that the runs come from different commands.
+    """
+
+    idle: set[str]
+    omitted: set[str]
+    changed: set[str]
+
+    @property
+    def exist(self) -> bool:
+        """Whether the runs differ in any setting."""
+        return bool(self.idle or self.omitted or self.changed)
+
+
+def _classify_differences(stored: Mapping[str, Any], run: SweepRun) -> _Differences:
+    differing = _list_differences(stored, run)
+    idle = {key for key in differing if key in run.values and run.values[key] is None}
+    supplied = ALGORITHMS.parse(run.settings.algorithm).entry.supplied
+    omissible = {*supplied, "delta"} if supplied else set()  # `delta` comes with the supplied `client_epsilon`
+    omitted = {key for key in (differing - idle) & omissible if stored.get(key) is None}
+    return _Differences(idle, omitted, differing - idle - omitted)
+
+
+def is_superseded(stored: Mapping[str, Any], runs: Sequence[SweepRun]) -> bool:
+    """Return whether a stored run differs from a planned one only in settings that turned out to have no effect."""
+    differences = (_classify_differences(stored, run) for run in runs)
+    return any(difference.idle and not (difference.changed or difference.omitted) for difference in differences)
+
+
+def _can_reuse(run: SweepRun, differences: _Differences) -> bool:
+    """Return whether a stored run from the same command, with these differences, has the results of `run`."""
+    if not differences.exist:
+        return True
+    # The stored run had the defaults of the omitted settings. Defaults are no part of a name, so that only an idle
+    # setting explains why it has another name.
+    has_defaults = all(run.values[key] == BUILTIN_LISTED[key].default for key in differences.omitted)
+    return has_defaults and bool(differences.idle)
+
+
+def _lacks_participation(stored: Mapping[str, Any], run: SweepRun) -> bool:
+    """Return whether commit ca758137 stored this run of `ef21` or `marina` with all devices, as they then required."""
+    if run.settings.algorithm not in ("ef21", "marina") or stored.get("participation") is not None:
+        return False
+    return run.values["participation"] < 1 and _classify_differences(stored, run).changed <= {"participation"}
+
+
+def _lacks_condition(
+    stored: Mapping[str, Any], stored_runs: Collection[Mapping[str, Any]], runs: Sequence[SweepRun]
+) -> bool:
+    """Return whether 0.3 ran an algorithm without the privacy or the attack under which it is now left out."""
+    if any(run.settings.algorithm == stored["algorithm"] for run in runs):
+        return False
+    conditions = {(name, values.get(name)) for values in stored_runs for name in BINDING if stored.get(name) is None}
+    return any(escapes_condition(stored["algorithm"], name, value) for name, value in conditions)
+
+
+def _list_differences(stored: Mapping[str, Any], run: SweepRun) -> set[str]:
+    """Return the settings in which two runs differ, except for defaults of settings that did not exist then."""
+    planned: Mapping[str, Any] = run.values
+    keys = {*stored, *planned} - {*ANNOTATIONS, "target_accuracy"}
+    differing = {key for key in keys if not _is_same_value(stored.get(key), planned.get(key))}
+    new_keys = {key for key in differing if key not in stored or (key in _GAINED and stored[key] is None)}
+    if not new_keys:  # which saves the slow listing of the run's fields
+        return differing
+    fields = run.fields
+    return differing - {key for key in new_keys if key in fields and planned[key] == fields[key].default}
+
+
+def _is_same_value(stored: Any, value: Any) -> bool:
+    """Compare two values; until ca758137, the text of a formula lacked the NumPy integers that it had captured."""
+    return stored == value or (isinstance(value, Deferred) and value.startswith(f"{stored} ("))
