@@ -46,8 +46,9 @@ FIELDS = {
     "idkd.py": {"taken"},
     "least_squares.py": {"own"},
     "links.py": {"own"},
-    "metadata.py": {"known", "whole"},
+    "metadata.py": {"whole"},
     "names.py": {"own"},
+    "reference_set.py": {"known"},
     "registry.py": {"whole"},
     "types.py": {"known"},
 }

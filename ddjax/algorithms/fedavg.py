@@ -229,7 +229,7 @@ class ServerOptions(NamedTuple):
 
 def find_server_options(algorithm: Algorithm) -> ServerOptions:
     """Return the options that an algorithm applies; the defaults if its round is not that of `build_fedavg`."""
-    round, options = algorithm.server_options or (None, None)
+    round, options = algorithm.server_options or (None, ServerOptions())
     return options if round == algorithm.round else ServerOptions()
 
 

@@ -16,6 +16,7 @@ from ddjax.hashing.fingerprints import Fingerprint, hash_text, join_fingerprints
 from ddjax.models.build import Constructor
 from ddjax.models.modules import is_converted
 from ddjax.models.registry import ModelEntry
+from ddjax.models.views import WHOLE_INPUT
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.settings.extensions import include_digests
 from ddjax.settings.objects import identify_model, list_code
@@ -88,7 +89,7 @@ def _build_constructor(model: NamedObject, config: Mapping[str, Any]) -> Constru
         return None
     inputs = metadata["inputs"]
     options = {"activation": flags["activation"], "convolution": "native", "next_token": "next_token" in inputs}
-    architecture = BoundSpec(model.entry.name, [model]), (0, 1)
+    architecture = BoundSpec(model.entry.name, [model]), WHOLE_INPUT
     custom = Customization.from_metadata(metadata)
     try:
         return custom.build_model(architecture, tuple(inputs["shape"]), metadata["outputs"], inputs["tokens"], options)

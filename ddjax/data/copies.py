@@ -9,6 +9,7 @@ import numpy as np
 from ddjax.data.rows import iterate_blocks
 
 # Equal inputs are natural, and no copies, if one of these limits is passed.
+_FEWEST_COPIES, _FEWEST_SHARE = 10, 0.01  # fewer than both are a coincidence, like the two equal flowers of Iris
 _FEWEST_POSSIBLE = 10  # combinations of the columns' values per example
 _MOST_CONFLICTS = 0.05  # share of the repeated inputs that have another target
 _LARGEST_GROUP = 0.05  # share of the examples that have one input; this concerns only that input
@@ -52,7 +53,7 @@ def find_copies(inputs: Sequence[Any], targets: np.ndarray | None = None) -> np.
     rows = np.arange(len(hashes))
     originals = np.where(sizes[groups] > max(10, _LARGEST_GROUP * len(rows)), rows, firsts[groups])
     repeats = np.flatnonzero(originals != rows)
-    if not len(repeats) or has_few_possible_inputs(inputs):
+    if len(repeats) < min(_FEWEST_COPIES, _FEWEST_SHARE * len(rows)) or has_few_possible_inputs(inputs):
         return None
     if targets is not None:
         conflicts = hash_rows(targets[repeats]) != hash_rows(targets[originals[repeats]])

@@ -242,8 +242,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         original_rows = np.sort(order[options.validation_examples :])
     if options.reference_dataset is not None and not keeps_all:
         held_out = dataset.x_test, dataset.x_train[order[: max(0, options.validation_examples)]]
-        source, source_notes = references.remove_test_inputs(options.reference_dataset, dataset, held_out)
-        options = options._replace(reference_dataset=source)
+        cleaned, source_notes = references.remove_test_inputs(options.reference_dataset, dataset, held_out)
+        options = options._replace(reference_dataset=cleaned)
         file_notes += source_notes
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples

@@ -85,7 +85,7 @@ class Numbers(NamedTuple):
     @property
     def mostly(self) -> bool:
         """Whether more than half of the texts that are not missing are numbers or look like numbers."""
-        return 2 * np.count_nonzero(self.strange & ~self.like) < np.count_nonzero(~self.missing)
+        return bool(2 * np.count_nonzero(self.strange & ~self.like) < np.count_nonzero(~self.missing))
 
     def take(self, rows: np.ndarray) -> "Numbers":
         """Select these rows, which may repeat."""

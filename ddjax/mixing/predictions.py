@@ -146,7 +146,10 @@ def _average_at_server(inner: Mixer, compressor: Compressor, bounds: tuple[float
 
 def choose_answer_compressor(compressor: Compressor, size: int) -> Compressor:
     """Return the more precise of an unbiased compressor and `bits:8`, for a message of `size` numbers."""
-    return min(compressor, round_to_bits(ANSWER_BITS), key=lambda candidate: candidate.variance(size))
+    fine = round_to_bits(ANSWER_BITS)
+    assert compressor.variance
+    assert fine.variance
+    return compressor if compressor.variance(size) <= fine.variance(size) else fine
 
 
 def _mix_with_damping(inner: Mixer, compressor: Compressor, bounds: tuple[float, float]) -> Mixer:

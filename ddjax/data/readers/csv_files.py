@@ -108,7 +108,7 @@ def split_cells(path: str, content: bytes, comment: str = "", column: str | None
         if extra.null_count < len(data):
             raise width_error(path, lines[extra.is_valid().index(True).as_py()], body.width, body)
     data = data.select(range(len(head))).rename_columns(head)
-    repeated = _find_repeated_headers(data) if body.has_header else []
+    repeated = _find_repeated_headers(data) if body.has_header else np.zeros(0, int)
     if len(repeated):
         notes.append(
             f"left out {format_count(len(repeated), 'repeated header')} (the first is line {lines[repeated[0]]})"

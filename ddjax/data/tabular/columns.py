@@ -256,7 +256,7 @@ def _mark_other_texts(values: np.ndarray, texts: Sequence[str]) -> Numbers:
     """Say of each text whose value is NaN whether it is missing or strange."""
     failed = np.isnan(values)
     missing = failed.copy()
-    missing[failed] = read_numbers([texts[place] for place in np.flatnonzero(failed)]).missing
+    missing[failed] = read_numbers([texts[place] for place in np.flatnonzero(failed).tolist()]).missing
     return Numbers(values, missing, failed & ~missing, np.zeros_like(failed))
 
 

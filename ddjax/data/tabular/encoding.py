@@ -229,7 +229,7 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
         return None
     if len(strange := np.flatnonzero(column.numbers.strange)):
         more = f" and {len(strange) - 1} more texts" if len(strange) > 1 else ""
-        reason = f"holds {column.kind}, except {_quote_cell(table, name, strange[0])}{more}"
+        reason = f"holds {column.kind}, except {_quote_cell(table, name, int(strange[0]))}{more}"
         return _Fault(reason, f"write plain {column.kind}, and leave missing ones empty")
     if column.unsure:
         row, meanings = column.unsure

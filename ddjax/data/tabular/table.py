@@ -426,4 +426,4 @@ def encode_texts(column: "pa.ChunkedArray") -> Texts:
         if pa.types.is_timestamp(column.type) and column.type.tz:
             values = values.cast(pa.timestamp(column.type.unit))
         written = values.cast(pa.large_string()).to_numpy(zero_copy_only=False).tolist()
-    return Texts(written, encoded.indices.to_numpy()).merge([clean_text(text or "") for text in written])
+    return Texts([], encoded.indices.to_numpy()).merge([clean_text(text or "") for text in written])

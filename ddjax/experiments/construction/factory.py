@@ -259,7 +259,7 @@ def build_models(
     """Build the constructor of each architecture that the devices have, including those of a proxy and a server."""
     architectures = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
     if settings.server_model:
-        architectures.append((settings.server_model, (0, 1)))
+        architectures.append((settings.server_model, WHOLE_INPUT))
     return {key: _build_model(settings, problem, outputs, key, groups[0].customization) for key in architectures}
 
 
