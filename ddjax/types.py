@@ -1,7 +1,7 @@
 """Core types that all subpackages use: problem, learner, mixer and algorithm."""
 
 from collections.abc import Callable, Mapping, Set
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import jax
 import numpy as np
@@ -276,6 +276,8 @@ class MixerState(NamedTuple):
     rest: PyTree = ()
 
 
+# Marks a field that only describes the functions in the other fields, so that stored runs need not compare it.
+DERIVED = "derived"
 # Requirements that a mixer can declare.
 NEEDS = {
     "fixed_graph": "the same neighbours in every round",
@@ -332,8 +334,8 @@ class Mixer(NamedTuple):
     among: Callable[[np.ndarray], "Mixer"] | None = None
     rule: Callable[[jax.Array, jax.Array], jax.Array] | None = None
     fewest: int = 1
-    plain_mean: Callable | None = None
-    layer: Any = None
+    plain_mean: Annotated[Callable | None, DERIVED] = None
+    layer: Annotated[Any, DERIVED] = None
 
 
 # In `Info.distillation_loss`, this value ends a run because its consensus rule has computed NaN. If `Info.loss` has it,

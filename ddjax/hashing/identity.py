@@ -21,7 +21,7 @@ import os
 import types
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import jax
 import numpy as np
@@ -30,6 +30,7 @@ from ddjax.hashing import libraries
 from ddjax.hashing.libraries import is_library, is_library_file
 from ddjax.models.recognition import is_torch
 from ddjax.registry import Entry, Registry
+from ddjax.types import DERIVED
 
 OWN = "own "  # the beginning of the names of the parts that belong to a user's code
 BYTECODE = f"{OWN}bytecode"
@@ -153,9 +154,7 @@ class _Walk:
         elif isinstance(value, Instance):
             self._visit_instance(value.kind, value.fields, part)
         elif isinstance(value, tuple) and hasattr(value, "_fields"):
-            fields = dict(zip(value._fields, value, strict=True))
-            fields |= getattr(value, "__dict__", {})
-            self._visit_instance(type(value), fields, part)
+            self._visit_instance(type(value), _read_tuple_fields(value), part)
         elif isinstance(value, tuple):
             self._visit_items(value, part)
         elif isinstance(value, set | frozenset):
@@ -395,6 +394,13 @@ def list_arguments(function: types.FunctionType) -> dict[str, Any]:
         with contextlib.suppress(ValueError):  # the variable has no value yet
             arguments[name] = cell.cell_contents
     return arguments
+
+
+def _read_tuple_fields(value: Any) -> dict[str, Any]:
+    """Return the fields of a named tuple, except for those that are marked as `DERIVED`."""
+    fields = dict(zip(value._fields, value, strict=True)) | getattr(value, "__dict__", {})
+    annotations = getattr(type(value), "__annotations__", {})
+    return {name: item for name, item in fields.items() if DERIVED not in get_args(annotations.get(name))}
 
 
 def _list_defaults(kind: type) -> Mapping[str, Any]:

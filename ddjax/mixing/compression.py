@@ -9,7 +9,7 @@ algorithms follow from `declare_contractive` and `declare_unbiased`.
 import functools
 import math
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,7 +19,7 @@ from ddjax.backend.derivatives import round_straight_through
 from ddjax.backend.precision import round_to_dtype
 from ddjax.errors import InputError
 from ddjax.registry import Argument, Entry, Registry, TitledEntry, integer_in_range
-from ddjax.types import working_dtype
+from ddjax.types import DERIVED, working_dtype
 
 COMPRESSORS: Registry[Entry] = Registry("compressor")
 View = Literal["vectors", "arrays", "matrices"]
@@ -46,10 +46,10 @@ class Compressor(NamedTuple):
     compress: Callable[[jax.Array, jax.Array], jax.Array]
     message_bytes: Callable[[tuple[int, ...]], int]
     view: View | None = None
-    is_entrywise: bool = False
-    is_for_classes: bool = False
+    is_entrywise: Annotated[bool, DERIVED] = False
+    is_for_classes: Annotated[bool, DERIVED] = False
     shrinks: bool = False
-    is_low_rank: bool = False
+    is_low_rank: Annotated[bool, DERIVED] = False
     variance: Callable[[int], float] | None = None
     contracts: Callable[[int], bool] = lambda size: True
     unchecked: "Compressor | None" = None

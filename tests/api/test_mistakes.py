@@ -115,19 +115,6 @@ def test_a_branch_on_an_added_setting_gives_the_same_in_train_and_sweep():
     assert swept[0] != swept[1]
 
 
-def test_a_users_setting_replaces_a_newer_setting_of_ddjax():
-    received = []
-
-    def mine(population, deadline):
-        received.append(deadline)
-        return ddjax.fedavg(population)
-
-    add_setting("deadline", 3, "Rounds of patience.")
-    ALGORITHMS.add(FEDERATED("mine", mine, settings={"deadline": "deadline"}))
-    assert (build(**SMALL, deadline=5).problem.timing, set(received)) == (None, {5})
-    assert (Settings(algorithm="mine").deadline_, Settings(algorithm="fedavg").deadline) == (3, 0)
-
-
 @pytest.mark.second_tier("integration")
 def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):
     def term(batch, arrays):

@@ -45,7 +45,7 @@ WITH_LOSSES = {name for name in measurable_algorithms() if not learns_from_refer
 
 @pytest.fixture(autouse=True)
 def _without_rate_figures(monkeypatch):
-    monkeypatch.setattr(page, "write_rate_figures", lambda *arguments: {})
+    monkeypatch.setattr(page, "draw_study_figures", lambda *arguments: [])
 
 
 def make_loss(penalty=lambda x: 0, convex=False):

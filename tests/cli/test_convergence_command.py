@@ -11,6 +11,7 @@ import pytest
 from testlib.commands import cells, one_line
 
 from ddjax.cli import convergence
+from ddjax.reports import study_page
 from ddjax.studies import job
 from ddjax.studies import laws as laws_of
 
@@ -22,7 +23,7 @@ def _without_figures(request, monkeypatch):
     """Only one study draws figures, which take a third of the time."""
     if "pictures" not in request.fixturenames:
         request.getfixturevalue("sketched")
-        monkeypatch.setattr(convergence.page, "write_rate_figures", lambda *arguments: {})
+        monkeypatch.setattr(study_page, "draw_study_figures", lambda *arguments: [])
 
 
 def call(*flags):

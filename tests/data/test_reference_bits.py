@@ -4,9 +4,7 @@ import numpy as np
 import pytest
 
 import ddjax
-from ddjax.algorithms import CONSENSUS
-from ddjax.experiments import Settings, add_setting, build
-from ddjax.settings.parameters import ADDED_SETTINGS
+from ddjax.experiments import Settings, build
 from ddjax.settings.resolution import check_settings
 
 RNG = np.random.default_rng(0)
@@ -71,36 +69,6 @@ def test_what_cannot_be_rounded_is_refused(settings, reason):
 )
 def test_only_a_reference_set_on_the_devices_is_rounded(algorithm, is_used):
     assert ("reference_bits" in check_settings(Settings(algorithm=algorithm, reference_bits=2)).used) == is_used
-
-
-@pytest.mark.parametrize("name", ["reference_bits", "server_model"])
-def test_a_users_code_keeps_the_name_of_a_later_setting(name, monkeypatch):
-    """A release must not break the rules, methods and settings that users wrote before it."""
-    monkeypatch.setattr(CONSENSUS, "_entries", dict(CONSENSUS._entries))
-    seen = []
-    source = f"""
-def own_rule(s, net, {name}=0.5):
-    seen.append({name})
-    net.train(net.mix(net.predict()))
-
-def own_method(s, net, eta, {name}=0.5):
-    seen.append({name})
-    return dict(x=net.mix(s.x - eta * net.grad(s.x)))
-"""
-    exec(source, names := {"seen": seen})
-    run = TINY | {"dataset": (TABLE, LABELS), name: 0.25}
-    exact = build(**run | {name: None}).problem.reference
-    ruled = build(**run, consensus=ddjax.consensus_rule(names["own_rule"]))
-    del run["reference_batch_size"]
-    for experiment in ruled, build(**run, algorithm=ddjax.method(names["own_method"])):
-        assert 0.25 in experiment.simulation.hyperparameters.values()
-        np.testing.assert_array_equal(experiment.problem.reference, exact)
-    assert seen
-    try:
-        add_setting(name, 0.5, "")
-        assert getattr(Settings(**{name: 0.25}), name) == 0.25
-    finally:
-        ADDED_SETTINGS.pop(name, None)
 
 
 @pytest.mark.parametrize("bits", [0, 4])

@@ -122,9 +122,9 @@ def test_an_algorithm_and_its_mixer_cannot_give_one_name_two_meanings():
 
 def test_a_users_setting_leaves_builtin_algorithms_alone():
     before = cells("--algorithm=student_distillation,fedavg")
-    add_setting("fit_iterations", 1, "Mine.")
     add_setting("pull", "far", "Mine.")
-    add_setting("deadline", 3, "Mine.")
+    with pytest.raises(ddjax.InputError, match="has a setting 'deadline' of its own; rename yours"):
+        add_setting("deadline", 3, "Mine.")
     after = cells("--algorithm=student_distillation,fedavg")
     assert [(run.name, run.values) for run in after] == [(run.name, run.values) for run in before]
     assert (after[0].settings.fit_iterations, after[0].settings.pull) == (20, 0.2)
@@ -257,13 +257,10 @@ def test_a_parameter_changes_nothing_in_the_commands_of_other_algorithms():
 
 
 def test_in_a_sweep_a_users_setting_reaches_only_the_entries_that_take_it():
-    for name in ("decay", "gradient_noise", "recommended"):
-        add_setting(name, 1.0, "Mine.")
-    settings = {"a": "decay", "b": "gradient_noise", "c": "recommended"}
-    ALGORITHMS.add(FEDERATED("mine", lambda population, a, b, c: None, settings=settings))
-    runs = cells("--algorithm=student_distillation,mine", "--decay=0.1,0.2", "--gradient_noise=3", "--recommended=4")
-    values = [tuple(map(run.values.get, settings.values())) for run in runs]
-    assert values == [(0.9, 0.0, None), (0.1, 3.0, 4.0), (0.2, 3.0, 4.0)]
+    add_setting("decay", 1.0, "Mine.")
+    ALGORITHMS.add(FEDERATED("mine", lambda population, a: None, settings={"a": "decay"}))
+    runs = cells("--algorithm=student_distillation,mine", "--decay=0.1,0.2")
+    assert [run.values["decay"] for run in runs] == [0.9, 0.1, 0.2]
     assert cells("--algorithm=student_distillation", "--decay=0.1")[0].settings.decay == 0.1
 
 

@@ -132,7 +132,7 @@ def test_the_same_files_may_lie_elsewhere(tmp_path, monkeypatch, capsys):
 def test_a_corrected_reading_is_named(tmp_path):
     """As if another version had begun the run, which read two columns differently."""
     table = tmp_path / "a.csv"
-    lines = [f"{day},{1000 + day % 7}.5,{day % 2}" for day in range(1, 61)]
+    lines = [f"{day % 13},{1000 + day % 7}.5,{day % 2}" for day in range(1, 61)]
     table.write_text("\n".join(["day,pay,label", *lines]), "utf-8")
     built = build(settings(*FAST, f"--dataset={table}", "--target_column=label"))
     config = json.loads(json.dumps(records.build_config(built)))

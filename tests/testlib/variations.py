@@ -33,6 +33,11 @@ def _write_files():
     np.savez(FILES / "other.npz", x=x[::-1] + 1, y=y)
     rows = [f"{a:.3f},{b:.3f},{n % 2},{label}" for n, (a, b, label) in enumerate(zip(*x[:, 0, :2].T, y, strict=True))]
     (FILES / "table.csv").write_text("\n".join(["a,b,odd,y", *rows]), "utf-8")
+    numbered = [f"{n},{row}" for n, row in enumerate(rows)]
+    (FILES / "numbered.csv").write_text("\n".join(["id,a,b,odd,y", *numbered]), "utf-8")
+    (FILES / "signals").mkdir()
+    for n, label in enumerate(y):
+        np.savetxt(FILES / f"signals/{label}_{n}.csv", rng.normal(size=(4, 2)), delimiter=",")
     # The order of the labels depends on the encoding, and every fifth line begins with a minus sign.
     marked = [f"{'-++++'[n % 5]}{n / 7:.3f},{n % 5 / 3:.3f},{'zéā'[label]}" for n, label in enumerate(y)]
     (FILES / "marked.csv").write_text("\n".join(["a,b,y", *marked]), encoding="utf-8")
@@ -57,6 +62,8 @@ VARIATIONS = {
     "dataset": ("digits", {}),
     "target_column": ("odd", _TABLE),
     "ignore_columns": ("a", _TABLE),
+    "keep_columns": ("id", _TABLE | {"dataset": str(FILES / "numbered.csv")}),
+    "example_unit": ("file", {"dataset": str(FILES / "signals/{label}_*.csv"), "example_unit": "row"}),
     "input_key": ("a", _TABLE),
     "encoding": ("koi8_r", _TABLE | {"dataset": str(FILES / "marked.csv")}),
     "comment": ("-", _TABLE | {"dataset": str(FILES / "marked.csv")}),

@@ -131,7 +131,7 @@ def test_each_row_gets_a_prediction_with_its_identifier_and_no_formula(tmp_path,
 
 
 def test_a_reference_table_is_encoded_as_the_training_table(tmp_path):
-    frame = FRAME[["p0", "y"]].assign(ward=["east", "north", "west"] * 32)
+    frame = FRAME[["p0", "y"]].assign(ward=np.repeat(["east", "north", "west"], 32))
     frame.to_csv(tmp_path / "a.csv", index=False)
     (tmp_path / "public.csv").write_text("ward,p0\n" + "west,\n" * 8, "utf-8")
     settings = ddjax.experiments.Settings(

@@ -299,7 +299,8 @@ def _hides_typical_values(run: _Run) -> bool:
 
 
 def _holds_out_copies(run: _Run) -> bool:
-    if not (run.data.get("duplicates") and (run["validation_examples"] or run["private_test"])):
+    has_copies = (run.data.get("duplicates") or 0) > 1  # one test example with a copy is a coincidence
+    if not (has_copies and (run["validation_examples"] or run["private_test"])):
         return False
     return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
 

@@ -43,8 +43,9 @@ def test_medians_and_noise_do_not_follow_from_the_examples_of_new_devices(tmp_pa
     squares = ["" if i % 3 == 0 else i * i for i in range(240)]
     table = "\n".join(f"{i},{square},{'ab'[i // 7 % 2]}" for i, square in enumerate(squares))
     (tmp_path / "squares.csv").write_text(f"i,square,label\n{table}", "utf-8")
+    dataset = ddjax.load_dataset(str(tmp_path / "squares.csv"), target_column="label", keep_columns="i")
     problem, facts = ddjax.data.prepare_problem(
-        ddjax.load_dataset(str(tmp_path / "squares.csv"), target_column="label", keep_columns="i"), build_topology("ring", 5).network,
+        dataset, build_topology("ring", 5).network,
         partition="iid", new_devices=0.6, reference_source="noise", reference_size=100_000,
     )  # fmt: skip
     offset, scale = (np.array(facts["standardized"]["inputs"][name]) for name in ("offset", "scale"))

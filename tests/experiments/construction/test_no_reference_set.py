@@ -40,7 +40,7 @@ def test_algorithms_that_learn_from_a_reference_set_keep_it(tmp_path, capsys):
     keeping = {
         name
         for name in ALGORITHMS
-        if "reference_dataset" not in ddjax.settings.resolution.resolve_settings(Settings(name, **SMALL)).used
+        if "reference_dataset" not in ddjax.settings.resolution.resolve_settings(Settings(algorithm=name, **SMALL)).used
     }
     learning = "distillation server_distillation fedmd ds_fl kt_pfl fedct fedct_neighbors idkd corlsr co_regularization"
     assert keeping == {

@@ -49,6 +49,7 @@ REFUSED = {
     "e8ba0ebf/rounded": "evenly spaced levels",
     "e8ba0ebf/views": "paid for all columns",
     "de43cb1/protected": "despite differential privacy",
+    "1420d709/repeated": "is now read as no input",
     "1420d709/epsilon": "despite differential privacy",
     "1420d709/protocol": "had other prices",
     "1420d709/booleans": "bytes instead of",
@@ -96,9 +97,9 @@ def list_code(commit, name, folder):
     return {"include": include} if include else {}
 
 
-def confirm_objects(call, monkeypatch):
-    """The hashes of 0.4 cannot be compared with today's, so the user confirms each object."""
-    for _ in range(2):
+def confirm_objects(call, monkeypatch, count):
+    """Confirm the objects whose stored hashes cannot be compared with today's."""
+    for _ in range(count):
         with pytest.raises(ddjax.InputError, match=r"may have changed.*DDJAX_UNCHANGED=") as refusal:
             call()
         monkeypatch.setenv("DDJAX_UNCHANGED", str(refusal.value).rpartition("=")[2])
@@ -166,8 +167,11 @@ def test_a_run_continues_like_its_twin_or_is_refused(tmp_path, monkeypatch, run)
             resume()
         assert files(folder) == before
         return
-    if name == "objects":
-        confirm_objects(resume, monkeypatch)
+    if name == "gathers":
+        with pytest.raises(ddjax.InputError, match=r"parameter reference_bits, but this run needs ddjax's setting"):
+            resume()
+        return
+    confirm_objects(resume, monkeypatch, {"objects": 2, "mixer_object": 1}.get(name, 0))
     resumed = resume().metrics
     twin = pd.read_csv(unpacked(commit) / f"undisturbed/{TWINS.get(name, name)}.csv")
     assert resumed[["round", "bytes_sent_total"]].equals(twin[["round", "bytes_sent_total"]])

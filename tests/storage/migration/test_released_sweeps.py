@@ -28,7 +28,7 @@ WITH_LOCAL_TESTS = ["de43cb1", "1987c40", "0fe83f4", "ca758137", "294d11f4", "bc
 WITH_LOCAL_TESTS += ["66b13f7c", "1de73b06", "e8ba0ebf", "1420d709"]
 MARKED = {"294d11f4/augmented", "bc3b1599/own_task", "ba6f7c06/texts", "ba6f7c06/regression", "1189b81d/regression"}
 MARKED |= {"e59ce6fb/owners", "535a9e15/rules", "66b13f7c/compressed", "1420d709/epsilon", "bc3b1599/recommended"}
-MARKED |= {"1420d709/booleans"}
+MARKED |= {"1420d709/booleans", "1420d709/repeated"}
 
 
 @pytest.fixture(scope="module", params=ALGORITHMS)
@@ -94,7 +94,7 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["repeated", "classes", "renamed"])
+@pytest.mark.parametrize("name", ["classes", "renamed"])
 def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypatch, name):
     out = copied("1420d709", f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
@@ -104,7 +104,10 @@ def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "reason"), [("protocol", "had other prices"), ("booleans", "too many bytes")])
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [("protocol", "had other prices"), ("booleans", "too many bytes"), ("repeated", "gave other examples")],
+)
 def test_a_half_finished_sweep_of_0_12_with_a_corrected_error_is_refused(tmp_path, monkeypatch, capsys, name, reason):
     out = copied("1420d709", f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
