@@ -67,7 +67,8 @@ nav:
       - Distributed distillation: method.md
       - How it works: how_it_works.md
       - Your own consensus rule: consensus.md
-      - Extending ddjax: extending.md
+      - Your own algorithm: extending.md
+      - Your own components: components.md
   - Data and models:
       - Data: data.md
       - Non-IID partitions: partitions.md
@@ -90,7 +91,7 @@ nav:
   - Notebooks:
       - A first network: notebooks/first_network.ipynb
       - Your own data: notebooks/own_data.ipynb
-      - Your own algorithm: notebooks/own_algorithm.ipynb
+      - An algorithm by hand: notebooks/own_algorithm.ipynb
       - A sweep in pandas: notebooks/sweep_pandas.ipynb
   - Reference:
       - Settings: reference/settings.md

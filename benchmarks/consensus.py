@@ -10,7 +10,6 @@ import jax
 import numpy as np
 import pandas as pd
 from common import final_by_seed, format_against, format_difference, run_once, write_table
-from distillation import CNNS, write_small_cifar10
 
 import ddjax
 from ddjax.experiments import build
@@ -35,15 +34,6 @@ def consensus_rules() -> None:
         scores = final_by_seed(results, "accuracy_mean" if "accuracy_mean" in results else "r2_mean", "row")
         rows.append([title, *(format_against(scores, name, "local") for name in ("local", *RULES))])
     write_table("consensus rules", ["problem", "local training", *(f"`{rule}`" for rule in RULES)], rows)
-
-
-def tracking_on_cnns() -> None:
-    """Compare the two tracking rules on CNNs with BatchNorm and augmentation, on validation data."""
-    write_small_cifar10()
-    settings = SHORT | CNNS | VALIDATION | {"devices": 6, "rounds": 1000, "learning_rate_schedule": "cosine:100"}
-    scores = final_by_seed(pd.concat(run_once(**settings, consensus=rule) for rule in RULES[1:]), by="consensus")
-    row = [format_against(scores, rule, "tracking") for rule in RULES[1:]]
-    write_table("tracking on cnns", [f"`{rule}`" for rule in RULES[1:]], [row])
 
 
 def few_bits() -> None:

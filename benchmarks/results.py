@@ -16,7 +16,7 @@ from common import (
     run_sweep,
     write_table,
 )
-from consensus import consensus_rules, few_bits, tracking_on_cnns
+from consensus import consensus_rules, few_bits
 from defaults import without_tuning
 from distillation import without_reference
 from encoders import different_encoders
@@ -24,7 +24,6 @@ from rivals import rivals
 from students import (
     students_on_cnns,
     students_on_resnets,
-    students_varied,
 )
 from studies import convergence_studies
 from traffic import equal_traffic, proxy_traffic
@@ -84,7 +83,7 @@ RESULTS = {
         *(rivals, logits_against_dsgd, equal_traffic, proxy_traffic, few_bits),
         *(students_on_cnns, students_on_resnets, students_varied),
         *(without_reference, without_tuning, different_encoders),
-        *(asynchronous_server, convergence_studies, consensus_rules, tracking_on_cnns),
+        *(asynchronous_server, convergence_studies, consensus_rules),
         *(byzantine_devices, differential_privacy),
     )
 }

@@ -261,14 +261,11 @@ def list_rows(results: pd.DataFrame, problem: str) -> list[list[str]]:
 
 
 def equal_traffic() -> None:
-    """Tabulate equal and different architectures, and the share of the reference set in the traffic."""
+    """Tabulate equal and different architectures."""
     results = run_selected()
     for table, problems in TABLES.items():
         write_table(table, HEAD, [row for problem in problems for row in list_rows(results, problem)])
     proxy_traffic()
-    percent = 100 * results.bytes_reference / (1e6 * results.MB)
-    ranges = percent.groupby([results.row, results.budget]).agg(format_range)
-    write_table("reference share", HEAD, [[name, *ranges[name]] for name in NAMES[:2]])
 
 
 def read_problems() -> dict[str, dict[str, list[str]]]:
@@ -301,12 +298,6 @@ def proxy_traffic() -> None:
             rows.append([f"**{problem}**", *[""] * len(BUDGETS)])
             rows += [[name, *row] for name, row in cells[problem].items()]
         write_table(table, HEAD, rows)
-
-
-def format_range(percent: pd.Series) -> str:
-    """Format the lowest and the highest percentage, or only one if they are equal after rounding."""
-    ends = dict.fromkeys(round(end) for end in (percent.min(), percent.max()))
-    return "–".join(map(str, ends)) + " %"
 
 
 def choose_style(name: str) -> dict[str, str]:

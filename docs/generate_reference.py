@@ -103,7 +103,7 @@ def hooks_page():
     operations = [(f"{f.__name__}({', '.join(inspect.signature(f).parameters)})", f.__doc__) for f in functions]
     parts = [
         "# Hooks\n",
-        "[Extending ddjax](../extending.md#a-server-algorithm) has complete examples. Of all `N` devices, `m` take "
+        "[Your own algorithm](../extending.md#a-server-algorithm) has complete examples. Of all `N` devices, `m` take "
         "part in a round. *Stacked* parameters have a leading axis with one entry per device.\n",
         *map(
             describe_class, (Variant, Clients, Uploads, Weights, Update, Parameters, LossTerm, Activations, LocalStep)

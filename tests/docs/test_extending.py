@@ -1,4 +1,4 @@
-"""docs/extending.md: the examples compute what the page says. test_manual.py runs all of them."""
+"""The examples of extending.md and components.md compute what they say. test_manual.py runs all of them."""
 
 import re
 import shlex
@@ -18,8 +18,9 @@ from ddjax.experiments import Settings, build
 ROOT = Path(__file__).parents[2]
 SKELETONS = {
     name: (code, command)
+    for page in ("docs/extending.md", "docs/components.md")
     for name, code, command in re.findall(
-        r"```python\n# (\w+)\.py\n(.*?)```\n```bash\n(.*?)```", (ROOT / "docs/extending.md").read_text("utf-8"), re.S
+        r"```python\n# (\w+)\.py\n(.*?)```\n```bash\n(.*?)```", (ROOT / page).read_text("utf-8"), re.S
     )
 }
 
