@@ -81,7 +81,7 @@ RESULTS = {
     function.__name__: function
     for function in (
         *(rivals, logits_against_dsgd, equal_traffic, proxy_traffic, few_bits),
-        *(students_on_cnns, students_on_resnets, students_varied),
+        *(students_on_cnns, students_on_resnets),
         *(without_reference, without_tuning, different_encoders),
         *(asynchronous_server, convergence_studies, consensus_rules),
         *(byzantine_devices, differential_privacy),

@@ -32,6 +32,7 @@ from ddjax.backend import host
 from ddjax.experiments.construction import execution, experiment
 from ddjax.settings import extensions, parameters
 from ddjax.training import single_run as training
+from ddjax.training.last_programs import LastPrograms
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
 host.release_freed_memory = lambda: None  # the next test needs the memory again
@@ -179,6 +180,12 @@ def reused_programs():
 def fresh_programs(monkeypatch):
     """Suspend `reused_programs` for a test of reuse, of reproducibility or of memory."""
     monkeypatch.setattr(experiment, "Simulation", Simulation)
+
+
+@pytest.fixture(autouse=True)
+def _without_last_programs(monkeypatch):
+    """Tests patch ddjax's own code, so a call of `ddjax.train` must not take the programs of an earlier test."""
+    monkeypatch.setattr("ddjax.api.functions._LAST_PROGRAMS", LastPrograms())
 
 
 @pytest.fixture(autouse=True)

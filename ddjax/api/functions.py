@@ -31,6 +31,7 @@ from ddjax.settings.settings import Settings
 from ddjax.sweeps import plan
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.trained.run import RunCollector, TrainedRun
+from ddjax.training.last_programs import LastPrograms
 from ddjax.training.single_run import PHASES, Caller, run_training
 from ddjax.training.stopwatch import Clock
 
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from ddjax.reports.collection import Report
+
+_LAST_PROGRAMS = LastPrograms()
 
 
 def _say(text: str) -> None:
@@ -113,6 +116,7 @@ def train(
         raise InputError(f"callbacks takes a list of functions or of ddjax.Callback instances, got {callbacks!r}")
     observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
+    caller = caller._replace(programs=_LAST_PROGRAMS)
     with errors_in_keywords(keywords):
         request = read_keywords(keywords, sweeping=False)
         collector = RunCollector()

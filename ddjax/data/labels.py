@@ -111,7 +111,7 @@ def read_targets(
                     )
                 return _regression_targets(train, test, names, notes)
             notes.append("whole-number targets are read as classes; to predict them as numbers, use --task=regression")
-    if numeric and not task:
+    if not task:
         _refuse_unknown_marks(train, names[0])
     return _classification_targets(train, test, names, notes)
 
@@ -134,20 +134,30 @@ def spell_like(y: np.ndarray, classes: Sequence[str]) -> np.ndarray:
 
 
 def _refuse_unknown_marks(y: np.ndarray, name: str) -> None:
-    """Raise `InputError` if a usual sign of an unknown class stands beside labels that count from 0 or 1."""
+    """Raise `InputError` if a usual sign of an unknown class stands beside names, or labels that count from 0 or 1."""
     values = np.unique(y)
     if 2 * len(values) > len(y):  # which are no classes
         return
-    for sign in (-100, -1, 99, 255, 999):
-        labels = values[values != sign]
-        if not (1 < len(labels) < len(values) and labels[0] in (0, 1) and (np.diff(labels) == 1).all()):
-            continue
-        is_scale = values.tolist() == [-1, 0, 1] and 0.1 < np.mean(y == sign) < 0.6  # negative, neutral and positive
-        if not (is_scale or sign == int(labels[-1]) + 1):
+    for sign in (-999, -100, -1, 99, 255, 999):
+        is_marked = y == str(sign) if y.dtype.kind == "U" else y == sign
+        if is_marked.any() and _is_out_of_place(sign, values, is_marked.mean()):
             raise InputError(
-                f"{name} has the label {sign} in {np.sum(y == sign):,} examples; if it marks an unknown class, "
+                f"{name} has the label {sign} in {is_marked.sum():,} examples; if it marks an unknown class, "
                 "remove these examples, and if it is a class, set --task=classification"
             )
+
+
+def _is_out_of_place(sign: int, values: np.ndarray, share: float) -> bool:
+    """Return whether a label that a `share` of the examples have does not fit the other distinct `values`."""
+    if len(values) < 3:
+        return False
+    if values.dtype.kind == "U":
+        return sign < 0 and sum(value.lstrip("-").isdecimal() for value in values) == 1
+    labels = values[values != sign]
+    if not (labels[0] in (0, 1) and (np.diff(labels) == 1).all()):
+        return False
+    is_scale = values.tolist() == [-1, 0, 1] and 0.1 < share < 0.6  # negative, neutral and positive
+    return not (is_scale or sign == int(labels[-1]) + 1)
 
 
 def _clean_targets(y: np.ndarray, name: str) -> np.ndarray:

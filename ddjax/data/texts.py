@@ -206,6 +206,8 @@ def _parse_number(text: str, decimal: str) -> float | None:
     text = text if text.isascii() else text.translate(_MINUS)
     if match := _WRITTEN[decimal].fullmatch(text):
         text = text.replace(match[1] or " ", "").replace(decimal, ".")
+    elif text.lower().lstrip("+-") in ("inf", "infinity"):
+        return math.inf
     elif decimal == "," or "_" in text:  # because Python reads 1_000 as a number
         return math.nan
     try:

@@ -343,17 +343,27 @@ def draw_panel(panel: Panel, width: str | float = "column") -> Drawing:
         size = fig.get_size_inches()
         height = size[1] if panel.kind == "rows" else 2.4
         fig.set(size_inches=(3.4, height), dpi=72)  # Matplotlib's display coordinates are then the SVG's
+        fix_layout(fig)
         with default_style(_RC | {"svg.hashsalt": panel.name}):
             buffer = io.BytesIO()
             metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
             Figure.savefig(fig, buffer, format="svg", dpi=72, metadata=metadata)
         points = [*_list_tooltips(panel, drawn[0], fig.bbox.height)]
         fig.set_size_inches(*size)
+        fig.set_layout_engine("constrained")
         _replace_legend(fig)
+        fix_layout(fig)
         files = {"pdf": figure_bytes(fig, format="pdf", metadata={"CreationDate": None})}
-        fig.set_layout_engine("none")  # keep the layout, which takes as long to compute as the drawing
         files["png"] = figure_bytes(fig, dpi=300)
     return Drawing(svg_element(buffer.getvalue().decode(), panel.name), files, points, fig.caption)
+
+
+def fix_layout(fig: Figure) -> None:
+    """Compute the layout once; while a figure has a layout engine, Matplotlib draws it twice for each file."""
+    with default_style(_RC):
+        if engine := fig.get_layout_engine():
+            engine.execute(fig)
+        fig.set_layout_engine(None)
 
 
 def figure_bytes(fig: Figure, **options: Any) -> bytes:

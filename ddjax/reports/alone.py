@@ -129,6 +129,8 @@ def _pair_with_local(sweep: ResultTable, runs: pd.DataFrame) -> dict[str, Pair]:
     Runs without such a baseline, or without scores on local test sets, are left out.
     """
     column = f"{sweep.metric}_private"
+    if f"{column}_mean" not in runs:
+        return {}
     scores = {}
     for run in runs.index[(runs["status"] == "done") & runs.index.isin(sweep.folders)]:
         _, table = read_devices(sweep.folders[run] / "devices.csv")

@@ -13,7 +13,7 @@ import numpy as np
 from ddjax.errors import InputError
 from ddjax.figures.figure_style import Figure, cm, default_style, escape_mathtext, ticker
 from ddjax.figures.layouts import graph_layout
-from ddjax.figures.line_figure import Drawing, figure_bytes, svg_element
+from ddjax.figures.line_figure import Drawing, figure_bytes, fix_layout, svg_element
 from ddjax.figures.network_figure import (
     DRAWN_DEVICES,
     Links,
@@ -94,6 +94,7 @@ def draw_graphs(sweep: ResultTable, curves: Curves) -> tuple[Panel, Drawing] | N
         fig.colorbar(cm.ScalarMappable(norm, colormap), ax=list(grid[: len(runs)]), fraction=0.05, **bar)
         if entries := legend_entries(marks, any_server, circled):
             fig.legend(handles=entries, loc="outside lower center", ncols=6, frameon=False)
+        fix_layout(fig)
         svg = figure_bytes(fig, format="svg", metadata=dict.fromkeys(("Date", "Creator", "Format", "Type"))).decode()
         files = {
             "pdf": figure_bytes(fig, format="pdf", metadata={"CreationDate": None}),

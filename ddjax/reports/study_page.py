@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from ddjax.errors import InputError
+from ddjax.figures.line_figure import fix_layout
 from ddjax.reports.study import ERRORS, Study
 from ddjax.storage.files import write_atomically
 from ddjax.studies.curves import Curve
@@ -70,11 +71,11 @@ def write_study(folder: Path, curves: Sequence[Curve], summary: dict[str, Any], 
 def _write_figures(folder: Path, figures: Mapping[str, Any]) -> dict[str, str]:
     """Save each figure under its name, as PNG and PDF; return name → caption."""
     for name, figure in figures.items():
+        fix_layout(figure)
         for extension in ("png", "pdf"):
             content = io.BytesIO()
             figure.savefig(content, format=extension, dpi=200)
             write_atomically(folder / f"{name}.{extension}", content.getvalue())
-            figure.set_layout_engine("none")  # keep the layout, which takes as long to compute as the drawing
     return {name: figure.caption for name, figure in figures.items()}
 
 

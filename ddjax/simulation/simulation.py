@@ -18,6 +18,7 @@ from ddjax.backend.mistakes import allow_rank_promotion, check_repeatable, expla
 from ddjax.backend.placement import group_sizes, place_problem
 from ddjax.backend.state_layout import StateLayout
 from ddjax.backend.unstable import (
+    list_constants,
     open_program,
 )
 from ddjax.backend.waits import waiting_for
@@ -604,6 +605,12 @@ def precompile(simulation: Simulation, *programs: ProgramName) -> None:
         if isinstance(function, Program):  # a simulation for debugging has plain functions
             with jax.set_mesh(simulation.mesh):
                 function.precompile(*arguments)
+
+
+def count_constant_bytes(simulation: Simulation) -> int:
+    """Count the bytes that a simulation holds besides its data, such as frozen parameters and initial weights."""
+    arrays = jax.tree.leaves((list_constants(simulation.traced), simulation.hyperparameters))
+    return sum(getattr(array, "nbytes", 0) for array in arrays)
 
 
 def drop_data(simulation: Simulation) -> Simulation:

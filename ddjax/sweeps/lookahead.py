@@ -12,9 +12,8 @@ from jax.sharding import Mesh
 from ddjax.backend.compiler_threads import CompilerThreads
 from ddjax.backend.memory_maps import count_spare_maps
 from ddjax.backend.thread_pools import ReusedPool
-from ddjax.simulation.simulation import Simulation, drop_data
+from ddjax.simulation.simulation import Simulation, count_constant_bytes, drop_data
 from ddjax.sweeps.batches import RunBatch
-from ddjax.sweeps.program_cache import count_constant_bytes
 
 _SHARE_OF_MAPS = 0.25  # of the spare memory maps, which programs may take before their runs begin
 

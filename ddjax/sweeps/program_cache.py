@@ -1,18 +1,9 @@
 """Simulations that an accelerator keeps without their data, so that later runs need not trace or compile them again."""
 
-import jax
-
-from ddjax.backend.unstable import list_constants
 from ddjax.experiments.sweep_runs import SweepRun
-from ddjax.simulation.simulation import Simulation, drop_data
+from ddjax.simulation.simulation import Simulation, count_constant_bytes, drop_data
 
 _MOST_BYTES = 2**27  # of all constants in a cache
-
-
-def count_constant_bytes(simulation: Simulation) -> int:
-    """Count the bytes that a simulation holds besides its data, such as frozen parameters and initial weights."""
-    arrays = jax.tree.leaves((list_constants(simulation.traced), simulation.hyperparameters))
-    return sum(getattr(array, "nbytes", 0) for array in arrays)
 
 
 class ProgramCache:

@@ -60,6 +60,7 @@ from ddjax.storage.scalars import Scalars, check_tensorboard
 from ddjax.text.commands import command_invocation, quote
 from ddjax.text.units import format_duration
 from ddjax.training.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
+from ddjax.training.last_programs import LastPrograms
 from ddjax.training.stopwatch import Clock
 
 # The phase `compiling` includes building the programs, autotuning and, unless the run is resumed, the first
@@ -77,12 +78,14 @@ class Caller(NamedTuple):
       own_process: true if a ddjax command started the run, and false if a user's program did. A command always writes
         an output folder, and may set JAX's floating-point precision for the whole process. A user's program writes a
         folder only if `output_dir` is set.
+      programs: where a caller that starts several runs keeps their programs.
     """
 
     say: Callable[[str], None] = lambda text: None
     warn: Callable[[str], None] = warn_user
     interrupted: Callable[[], bool] = lambda: False
     own_process: bool = False
+    programs: LastPrograms | None = None
 
 
 class TrainingEnd(NamedTuple):
@@ -238,7 +241,8 @@ def _train(
     tuning = TuningOptions(caller.say, recorded=recorded_strategies(settings))
     if jax.process_count() > 1:  # a single process is ended by the signal itself
         tuning = tuning._replace(interrupted=caller.interrupted)
-    experiment = build_experiment(settings, mesh, entering=clock.enter, tuning_options=tuning)
+    like = caller.programs.find(settings) if caller.programs else None
+    experiment = build_experiment(settings, mesh, like, clock.enter, tuning_options=tuning)
     is_seeded = (
         SECRET_NOISE not in saved_config(folder.path) if folder and settings.resume else "seed" in request.present
     )
@@ -287,6 +291,8 @@ def _train(
     run = Run(experiment, observers, resume, earlier_rows, folder=path)
     try:
         summary = _run_to_end(run, saver, caller.interrupted)
+        if caller.programs:
+            caller.programs.keep(experiment)
     finally:
         del experiment, resume, run
         if writes and (writes.path / "metrics.csv").exists():

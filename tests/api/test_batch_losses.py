@@ -192,7 +192,7 @@ def test_distillation_of_named_logits_does_not_depend_on_the_length_of_the_paddi
     def distill(padding):
         x = jax.tree.map(lambda array: np.pad(array, [(0, 0), (0, padding)]), TEXTS)
         y = (1 + x["input_ids"] % 2) * x["attention_mask"]
-        settings = RUN | {"dataset": split(x, y), "reference_dataset": take(x, TEST), "verbose": True}
+        settings = RUN | {"dataset": split(x, y), "reference_dataset": x, "verbose": True}
         return ddjax.train(**settings, models=Tagger(), loss=loss, position_mask="attention_mask")
 
     short, long = distill(0), distill(4)

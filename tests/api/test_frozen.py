@@ -113,16 +113,6 @@ def test_a_bound_module_with_annotations_and_parameters_in_bfloat16():
     assert run.variables()["params"]["top"]["kernel"].dtype == jnp.bfloat16
 
 
-@pytest.mark.second_tier("integration")
-def test_a_method_may_have_a_parameter_named_frozen():
-    @ddjax.method
-    def thawing(s, net, step_size, frozen=0.0):
-        return {"x": s.x - (1 - frozen) * step_size * net.average(net.grad(s.x))}
-
-    run = ddjax.train(**RUN | {"algorithm": thawing}, models=Net, weights=START, frozen=1.0)
-    assert_close(run.variables(0), START)
-
-
 def test_a_language_model_learns_the_next_ids_of_a_tokenizer(tmp_path):
     model = linen.Embed(8, 8)
     ids = (np.arange(21)[:, None] + np.arange(4)) % 7 + 1

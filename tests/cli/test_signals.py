@@ -55,7 +55,7 @@ def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
     assert "is in use by another process" in capsys.readouterr().err
     process.kill()
     printed, error = process.communicate()
-    assert "4 x linear" in printed
+    assert r"4 \xd7 linear" in printed
     assert not error
     assert [row["round"] for row in rows(out)] == ["0", "20", "40", "60"]
 

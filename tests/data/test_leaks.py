@@ -70,7 +70,9 @@ def test_identifiers_are_no_inputs(name, values, is_input):
 KINDS = RNG.integers(5, size=300)
 
 
-@pytest.mark.parametrize("codes", [np.array(["scan", "dos", "fine", "worm", "xss"])[KINDS], KINDS, 7 * (KINDS == 2)])
+@pytest.mark.parametrize(
+    "codes", [np.array(["scan", "dos", "fine", "worm", "xss"])[KINDS], KINDS, 7 * (KINDS == 2), (KINDS + 3) % 5]
+)
 def test_codes_that_give_the_target_away_are_refused_unless_they_are_kept(codes):
     table = TABLE.assign(kind=codes, y=KINDS != 2)
     with pytest.raises(ddjax.InputError, match=r"'kind' determines the target 'y'; use --ignore_columns=kind, or"):

@@ -128,3 +128,17 @@ def test_new_texts_may_stand_on_the_lines_of_a_file(tmp_path):
     (tmp_path / "new.txt").write_text("\n".join(texts[:3]), "utf-8")
     inputs = (read_new_examples(data, metadata, ReadOptions()).x for data in (tmp_path / "new.txt", texts[:3]))
     np.testing.assert_array_equal(*inputs)
+
+
+def test_infinity_is_missing_beside_decimal_commas(tmp_path):
+    rows = [f"{n % 7},5;{'ab'[n % 2]}" for n in range(40)]
+    for name, gap in ("clean", ""), ("infinite", "Infinity"):
+        (tmp_path / f"{name}.csv").write_text("\n".join(["rate;y", *rows, f"{gap};a"]), "utf-8")
+    clean, infinite = (load_dataset(tmp_path / f"{name}.csv", target_column="y") for name in ("clean", "infinite"))
+    np.testing.assert_array_equal(infinite.x_train, clean.x_train)
+
+
+def test_a_code_for_an_unknown_class_among_names_is_refused():
+    x = np.random.default_rng(0).normal(size=(40, 2))
+    with pytest.raises(ddjax.InputError, match="has the label -999 in"):
+        load_dataset((x, np.array(["yes", "no", "yes", "-999"] * 10)))

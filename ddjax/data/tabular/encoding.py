@@ -228,7 +228,7 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
     if column.kind == "texts":
         return None
     if len(strange := np.flatnonzero(column.numbers.strange)):
-        more = f" and {len(strange) - 1} more texts" if len(strange) > 1 else ""
+        more = f" and {format_count(len(strange) - 1, 'more text')}" if len(strange) > 1 else ""
         reason = f"holds {column.kind}, except {_quote_cell(table, name, int(strange[0]))}{more}"
         return _Fault(reason, f"write plain {column.kind}, and leave missing ones empty")
     if column.unsure:

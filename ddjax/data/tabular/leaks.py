@@ -21,7 +21,7 @@ def is_named_identifier(table: Table, name: str) -> bool:
     if not _IDENTIFIER.fullmatch(name) or table.kind(name) != "values":
         return False
     has_fractions = (np.nan_to_num(read_numbers(table.sample(name)).values) % 1).any()
-    return not has_fractions and len(table.data[name].unique()) > min(MAX_CATEGORIES, table.rows // 2)
+    return not has_fractions and len(table.data[name].unique()) > min(MAX_CATEGORIES, table.rows // 5)
 
 
 def numbers_the_rows(column: ParsedColumn, rows: int) -> bool:
@@ -72,8 +72,8 @@ def _determines_labels(column: ParsedColumn, labels: np.ndarray) -> bool:
         return False
     if column.kind == "texts" or count == classes:
         return True
-    # A measurement has its classes in intervals, and may have one class at both ends.
+    # A measurement has its classes in intervals of several values, and may have one class at both ends.
     are_numbered = count <= _MOST_NUMBERED and values[0] in (0, 1) and (np.diff(values) == 1).all()
     changes = np.count_nonzero(np.diff(pairs.argmax(1)))
     has_single_code = np.bincount(pairs.argmax(1)).min() == 1
-    return bool(are_numbered and (changes > classes or (changes == classes and has_single_code)))
+    return bool(are_numbered and (changes > classes or has_single_code))

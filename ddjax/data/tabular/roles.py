@@ -81,6 +81,8 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
     remaining = [name for name in names if name not in ignored and name not in (target, source, *source.split("+"))]
     verbatim = parse_column_names(options.keep_columns, names)
     if not (options.unlabeled or options.new):
+        if conflicts := [name for name in verbatim if name in requested]:
+            raise InputError(f"--keep_columns and --ignore_columns both name {conflicts[0]!r}; name it only once")
         verbatim = [find_column("column to keep", name, [*remaining, target]) for name in verbatim]
         identifiers = [
             name
