@@ -59,7 +59,7 @@ SIZES = Size(rows=2000, files=100, devices=8, seeds=1), Size(rows=200_000, files
 
 def run_python(*arguments: str) -> None:
     """Run a new Python process, and raise an error if it fails."""
-    subprocess.run([sys.executable, *arguments], check=True, stdout=subprocess.DEVNULL, timeout=1800)
+    subprocess.run([sys.executable, *arguments], check=True, capture_output=True, timeout=1800)
 
 
 def run_command(line: str) -> None:
@@ -159,9 +159,11 @@ def gossip_sgd(state: Any, net: Any) -> None:
 def list_function_waits(size: Size) -> Iterator[Wait]:
     """Yield the waits for the functions; they read the folders of `list_command_waits`."""
     settings: dict[str, Any] = {"dataset": "table.npz", "models": "linear", "devices": size.devices, "rounds": 100}
-    settings |= {"host_devices": 1, "partition": "iid"}
+    settings |= {"partition": "iid"}
     seeds = itertools.count()
+    ddjax.train(**settings, algorithm="dsgd", host_devices=1, verbose=False)  # starts JAX with one accelerator
     function = jax.jit(ddjax.make_run_function(**settings, algorithm="dsgd"))
+    settings["host_devices"] = 1
 
     def run_rounds() -> None:
         jax.block_until_ready(function(jax.random.key(0)))

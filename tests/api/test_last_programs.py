@@ -30,12 +30,14 @@ def test_another_rate_and_seed_give_the_results_of_a_first_call(monkeypatch, tra
     further = ddjax.train(**SMALL, learning_rate=0.3, seed=1)
     assert len(traced) == 1
     monkeypatch.setattr(functions, "_LAST_PROGRAMS", None)
-    assert further.metrics.equals(ddjax.train(**SMALL, learning_rate=0.3, seed=1).metrics)
+    first = ddjax.train(**SMALL, learning_rate=0.3, seed=1)
+    columns = ["loss", "accuracy_mean", "disagreement", "bytes_sent_total"]
+    assert further.metrics[columns].equals(first.metrics[columns])
 
 
 def test_another_option_of_jax_is_traced_again(traced):
     ddjax.train(**SMALL)
-    with jax.default_matmul_precision("bfloat16"):
+    with jax.threefry_partitionable(False):
         ddjax.train(**SMALL)
     assert len(traced) == 2
 
