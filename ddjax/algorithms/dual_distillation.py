@@ -1,6 +1,12 @@
 """Dual distillation: each device moves its parameters so that its logits approach those of its neighbours.
 
 Dual variables remove the bias that local steps on non-IID data cause.
+
+With `choco`, dual distillation keeps its public copies as linear maps of the inputs. The inputs are new in every round,
+so a copy per example would never be used again. For neural networks, a linear map predicts too poorly.
+
+Dual distillation keeps Polyak's step size. It is a safeguard for models whose curvature grows during training, and does
+not change the accuracy in the flag file `ablation`.
 """
 
 import dataclasses

@@ -1,4 +1,15 @@
-"""Student distillation: private data train a temporary teacher, and the kept model learns only from messages."""
+"""Student distillation: private data train a temporary teacher, and the kept model learns only from messages.
+
+Students take BatchNorm's running statistics from the reference set, and warn if it has another source. Private
+statistics gain 8 to 12 points with CIFAR-10 beside Fashion-MNIST, but lose 1.7 points with a matching set under label
+skew (three seeds), and students would differ.
+
+Student distillation sends the linearized change of the logits, not the real one. The residual is too large a step for a
+CNN, whose real logits there are useless.
+
+In student distillation, the residual of a non-participating device decays, and its optimizer keeps its state. A frozen
+residual is stale when its device returns, and harms all students. A restart of the momentum costs accuracy, too.
+"""
 
 import dataclasses
 import operator

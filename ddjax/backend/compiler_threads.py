@@ -1,4 +1,8 @@
-"""Threads that compile programs on the idle cores of the host; XLA releases Python's lock while it compiles."""
+"""Threads that compile programs on the idle cores of the host; XLA releases Python's lock while it compiles.
+
+After a signal, only `ddjax_command.py` abandons active compilations, by `os._exit`. The threads that compile are no
+daemons, because XLA can crash if the process shuts down around them.
+"""
 
 import contextlib
 import itertools

@@ -1,4 +1,8 @@
-"""The memory maps of this process, which Linux limits; on a CPU, each compiled kernel takes a few."""
+"""The memory maps of this process, which Linux limits; on a CPU, each compiled kernel takes a few.
+
+A batch reserves memory maps until it has compiled. XLA aborts the process if it cannot map a kernel, so a retry would
+come too late.
+"""
 
 import math
 from pathlib import Path

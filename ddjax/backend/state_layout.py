@@ -1,4 +1,8 @@
-"""How the state of an algorithm is divided among the accelerators of a mesh."""
+"""How the state of an algorithm is divided among the accelerators of a mesh.
+
+If the accelerators do not divide the devices evenly, the state is divided along another axis between calls. JAX passes
+only evenly divided arrays to a program, and callbacks and checkpoints would see any padding.
+"""
 
 from collections.abc import Collection
 from typing import Any, NamedTuple

@@ -3,6 +3,9 @@
 The rules for CPUs come from measurements. The rules for TPUs and GPUs are derived from the speed and the memory
 bandwidth of a chip, and were checked against the programs that the compilers generate (`ddjax benchmark --target`). A
 setting can override each rule, and `--autotune` chooses strategies by timing them instead.
+
+With an idle core, large minibatches shrink a chunk only to four devices. XLA hands parts of each operation to that
+core, so single devices would take 1.5 times as long.
 """
 
 import math

@@ -1,4 +1,9 @@
-"""Decides whether a Python object is the one with which a stored run was executed, also after upgrades."""
+"""Decides whether a Python object is the one with which a stored run was executed, also after upgrades.
+
+A folder records a hash of each argument of an object, beside its digest. The arguments of a library's function are the
+variables that it has captured, which an upgrade may add or rename. The digest alone could not tell that from another
+learning rate.
+"""
 
 import os
 from collections.abc import Collection, Iterable, Mapping

@@ -1,4 +1,8 @@
-"""The fingerprints of a sweep's objects, which `sweep.json` records for as few runs as show all of them."""
+"""The fingerprints of a sweep's objects, which `sweep.json` records for as few runs as show all of them.
+
+`sweep.json` has the fingerprints of a few runs, and a repeated sweep builds these runs again. Only a build gives the
+shapes with which an object is called.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any

@@ -1,4 +1,7 @@
-"""Help texts of the commands, generated from the fields of settings classes."""
+"""Help texts of the commands, generated from the fields of settings classes.
+
+The short help of each command is stored in `cli/help.json`. Generating it needs the registries, and so JAX.
+"""
 
 import re
 import textwrap

@@ -2,6 +2,9 @@
 
 Readers hold a dictionary of arrays as the records of a NumPy structured array, which they can split and join like any
 other array. `pack_dataset` then turns the records into the rows that a problem holds (see `models.packing`).
+
+Dictionaries of arrays, and targets that only a user's loss can read, are packed into rows of uint32. Partitions, shards
+and algorithms then need no pytrees of data, and `infer_task` tells such targets from class labels.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,8 @@
-"""Construction of the reference set (the public dataset) from the training data, another dataset or noise."""
+"""Construction of the reference set (the public dataset) from the training data, another dataset or noise.
+
+A reference set of noise matches the mean and the standard deviation of each column. With one mean for all columns, the
+noise would lie far from the data of a table.
+"""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,4 +1,8 @@
-"""Sparse inputs, which pass through partitions and minibatches as the numbers of their rows in one matrix."""
+"""Sparse inputs, which pass through partitions and minibatches as the numbers of their rows in one matrix.
+
+A sparse example is the number of its row, and the linear model holds the matrix. Partitions, minibatches and sharding
+then need no sparse type, and no round copies rows.
+"""
 
 import math
 from collections.abc import Sequence

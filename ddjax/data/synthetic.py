@@ -1,4 +1,8 @@
-"""Synthetic data, generated for each device."""
+"""Synthetic data, generated for each device.
+
+Synthetic data are drawn in blocks for all devices, not with one key per device. Another order of draws would change all
+results on these data, and gain nothing.
+"""
 
 import copy
 from collections.abc import Callable, Iterator

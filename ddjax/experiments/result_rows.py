@@ -1,4 +1,8 @@
-"""The results of a run as rows of tables and as a summary."""
+"""The results of a run as rows of tables and as a summary.
+
+A user's metric has a column only for its mean and for the worst device. The name of the second column tells selection
+and reports which direction is better, without the user's code.
+"""
 
 import json
 import math

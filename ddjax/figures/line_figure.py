@@ -1,4 +1,8 @@
-"""Draws all figures of curves: as Matplotlib figures, as PDF and PNG for papers, and as SVG for a page."""
+"""Draws all figures of curves: as Matplotlib figures, as PDF and PNG for papers, and as SVG for a page.
+
+Figures keep accuracies as fractions, and only label them in percent. Error bars are moved apart by a transform. The
+data of a figure then equal the table's, so users can add to its axes.
+"""
 
 import contextlib
 import io

@@ -2,6 +2,9 @@
 
 A hash cannot tolerate rounding, and arrays such as orthogonal weights differ in their last bits between processors.
 Floating-point arrays therefore enter a fingerprint through a few random projections, and all else through a hash.
+
+A fingerprint hashes the jaxpr, not the lowered text. The text depends on the platform and on the names of functions,
+and has every bit of each constant.
 """
 
 import hashlib

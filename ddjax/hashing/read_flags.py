@@ -1,4 +1,8 @@
-"""The absl flags that a user's code reads, as far as its bytecode shows them."""
+"""The absl flags that a user's code reads, as far as its bytecode shows them.
+
+A user's absl flags are found in the bytecode. Recording the reads would need a patch of absl for the whole process, and
+would miss cached functions.
+"""
 
 import contextlib
 import dis

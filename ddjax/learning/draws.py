@@ -1,4 +1,8 @@
-"""Randomness: the random keys of a round, and the sampling of a device's minibatches."""
+"""Randomness: the random keys of a round, and the sampling of a device's minibatches.
+
+Private minibatches are drawn with replacement. The theory of SGD assumes it, and no position within an epoch has to be
+stored.
+"""
 
 from collections.abc import Callable
 from functools import partial

@@ -1,6 +1,9 @@
 """Groups of devices that have the same model architecture.
 
 This module decides how computations are vectorized over devices, and how many devices are computed at a time.
+
+The chunk for training is separate from `Group.chunk`. Only training suffers from large minibatches and unequal numbers
+of steps, so evaluations stay vectorized.
 """
 
 import math

@@ -1,4 +1,7 @@
-"""The distillation-regularized loss of one device, and its gradient; only this module defines the loss of a learner."""
+"""The distillation-regularized loss of one device, and its gradient; only this module defines the loss of a learner.
+
+Private and reference examples share one pass of BatchNorm. It is cheaper than two passes, and as accurate.
+"""
 
 import dataclasses
 from collections.abc import Callable

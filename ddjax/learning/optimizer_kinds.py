@@ -1,4 +1,8 @@
-"""Whether an optimizer is SGD or adaptive. Optax does not say so, but an optimizer's state and steps show it."""
+"""Whether an optimizer is SGD or adaptive. Optax does not say so, but an optimizer's state and steps show it.
+
+The learning rate of a complete Optax optimizer is measured from its first step. Optax does not expose it, and some
+algorithms have it in their formulas.
+"""
 
 import functools
 from collections.abc import Callable

@@ -1,4 +1,12 @@
-"""Flax modules as pure functions of their parameters, their running statistics, and a key."""
+"""Flax modules as pure functions of their parameters, their running statistics, and a key.
+
+Running statistics, as in BatchNorm, are stored among the parameters, and their "gradient" is their change. Algorithms
+that average, send or store parameters need no extra code for statistics. `stacked.mark_statistics` lets compressors
+recognize them.
+
+Every Flax variable that is no parameter counts as a running statistic, and integers are stored as floats. Algorithms
+then need no further case.
+"""
 
 import math
 from collections.abc import Callable, Mapping

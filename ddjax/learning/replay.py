@@ -1,4 +1,10 @@
-"""Forward passes whose activations are kept, so that a later gradient need not compute them again."""
+"""Forward passes whose activations are kept, so that a later gradient need not compute them again.
+
+After `net.predict`, a single local step reuses the outputs of dense layers. They are small, and cost most of the pass:
+without `replay.py`, rounds of `fresh_tracking` and `neighbors` take 10 to 25 % longer on one core (medians of nine
+alternating pairs). With several steps, the first would need a program of its own. With augmentation, BatchNorm or
+dropout, the whole pass is repeated.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -31,7 +31,7 @@ def row_average() -> Mixer:
     `row_uniform` weights, a device with `d` neighbours has a weight proportional to `d + 1` in the consensus value.
 
     Examples:
-      >>> star = ddjax.build_topology("star", 4, stochastic="row").network.at_round(key, 0)
+      >>> star = ddjax.build_topology("star", 4, weights="row_uniform", stochastic="row").network.at_round(key, 0)
       >>> mixer = ddjax.mixing.average.row_average()
       >>> for _ in range(50):
       ...     x, *_ = mixer.mix(key, x, mixer.init(x, 1), star)

@@ -65,6 +65,11 @@ def declare_unbiased(
       variance: `(P) → ω`, for which `E‖C(x) − x‖² ≤ ω ‖x‖²` holds for all messages of `P` numbers.
       contracts: `(P) → bool`, whether the error of a typical message is smaller than the message; `ω < 1` suffices.
         If it is false, algorithms with error feedback refuse the compressor.
+
+    Examples:
+      >>> exact = ddjax.mixing.Compressor(lambda key, x: x, lambda shape: 4 * shape[0])
+      >>> ddjax.mixing.declare_unbiased(exact, lambda size: 0.0).variance(10)
+      0.0
     """
     return compressor._replace(variance=variance, contracts=contracts, shrinks=False, unchecked=None)
 
@@ -73,6 +78,11 @@ def declare_contractive(compressor: Compressor, *, low_rank: bool = False) -> Co
     """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it.
 
     `low_rank` says that it keeps the leading directions of each matrix, so that short runs of CHOCO get a larger step.
+
+    Examples:
+      >>> halved = ddjax.mixing.Compressor(lambda key, x: x / 2, lambda shape: 4 * shape[0])
+      >>> ddjax.mixing.declare_contractive(halved).shrinks
+      True
     """
     return compressor._replace(shrinks=True, is_low_rank=low_rank, variance=None, unchecked=None)
 

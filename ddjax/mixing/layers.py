@@ -1,4 +1,8 @@
-"""How a mixer wraps another, with which an algorithm can adapt a finished mixer to its messages."""
+"""How a mixer wraps another, with which an algorithm can adapt a finished mixer to its messages.
+
+An algorithm rebuilds the mixer that it is given, from its field `layer`. Only the algorithm knows whether it sends
+probabilities and needs their mean, whereas users pass it a finished mixer.
+"""
 
 import dataclasses
 from collections.abc import Callable

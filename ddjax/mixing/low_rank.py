@@ -1,4 +1,8 @@
-"""Compression of each weight matrix to two factors of a low rank."""
+"""Compression of each weight matrix to two factors of a low rank.
+
+`low_rank` has no warm start, and calls no solver. A compressor has no state, and two power iterations from a random
+start are as accurate as three. On a GPU, a batched QR decomposition calls a library once per device.
+"""
 
 import math
 from collections.abc import Callable

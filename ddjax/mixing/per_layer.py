@@ -1,4 +1,8 @@
-"""Compression of each array of a model on its own."""
+"""Compression of each array of a model on its own.
+
+The name `weight` marks a kernel whose first axis has the output channels. PyTorch and Equinox fix this name, whereas
+shapes are ambiguous for few channels.
+"""
 
 import math
 import re

@@ -1,4 +1,7 @@
-"""Bag-of-words features, which turn token ids into inputs for models that need numeric features."""
+"""Bag-of-words features, which turn token ids into inputs for models that need numeric features.
+
+Linear models and MLPs see which words occur, not tf-idf. Document frequencies would be statistics of private data.
+"""
 
 from collections.abc import Callable
 

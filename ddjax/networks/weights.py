@@ -1,4 +1,8 @@
-"""Weights that turn a graph into a mixing matrix."""
+"""Weights that turn a graph into a mixing matrix.
+
+ddjax does not search for a doubly stochastic matrix on an irregular directed graph. The search needs the whole graph,
+whereas push-sum needs only each device's own out-degree.
+"""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple

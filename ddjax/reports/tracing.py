@@ -1,4 +1,7 @@
-"""Makes the panel of one column against the rounds, a cost or a setting, for `ddjax.plot` and for reports."""
+"""Makes the panel of one column against the rounds, a cost or a setting, for `ddjax.plot` and for reports.
+
+A curve ends with its shortest seed. The mean of the remaining seeds would be biased.
+"""
 
 import math
 from collections.abc import Sequence

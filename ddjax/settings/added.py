@@ -48,7 +48,7 @@ def add_setting(
       InputError: the name is reserved, another module uses it, or the default is unsuitable.
 
     Examples:
-      >>> from ddjax.experiments import add_setting
+      >>> from ddjax.experiments import Settings, add_setting
       >>> add_setting("pull_strength", 0.1, "Weight of the pull toward the start of the round.", minimum=0)
       >>> Settings().pull_strength, Settings(pull_strength=0.5).pull_strength
       (0.1, 0.5)

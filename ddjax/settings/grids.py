@@ -1,4 +1,8 @@
-"""Grids: parts of a sweep that override its shared settings, as in scikit-learn's `ParameterGrid`."""
+"""Grids: parts of a sweep that override its shared settings, as in scikit-learn's `ParameterGrid`.
+
+A formula in `N` is no part of a run's name, like the label of a grid. The run is then the run with its number, and two
+curves that meet in a point share one execution.
+"""
 
 import contextlib
 import difflib

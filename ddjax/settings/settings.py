@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.backend.limits import MOST_HOST_DEVICES
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.errors import InputError
 from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
@@ -1188,6 +1189,7 @@ class Settings:
         0,
         "Number of JAX host devices into which a CPU is divided to work in parallel; 0 means up to one per core.",
         minimum=0,
+        maximum=MOST_HOST_DEVICES,
         sweep=Sweep.WHOLE,
     )
     coordinator_address: str = _execution(

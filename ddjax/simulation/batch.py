@@ -1,4 +1,8 @@
-"""Several runs of one compiled simulation, whose rounds are computed together under `vmap`."""
+"""Several runs of one compiled simulation, whose rounds are computed together under `vmap`.
+
+Only the rounds of a batch run under `vmap`; its runs are initialized and evaluated one at a time. An evaluation is
+already a large computation, whose blocks are sized for the memory of one run.
+"""
 
 import operator
 import time

@@ -1,4 +1,8 @@
-"""Predictions of many devices on many examples, computed for one block of devices and examples at a time."""
+"""Predictions of many devices on many examples, computed for one block of devices and examples at a time.
+
+An evaluation finds an algorithm's models by passing a marker through its `predict`. Users' algorithms get blocks of
+devices without a new hook, and a `predict` that computes anything itself is never bypassed.
+"""
 
 import dataclasses
 import math

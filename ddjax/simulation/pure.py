@@ -1,4 +1,7 @@
-"""A whole run as one pure JAX function."""
+"""A whole run as one pure JAX function.
+
+`make_run_function` has a third loop, a `scan` of fixed length. JAX cannot differentiate a `while_loop` in reverse mode.
+"""
 
 from typing import Any
 

@@ -1,4 +1,8 @@
-"""How an evaluation scores the predictions of devices: by the metric of their task, or by a user's functions."""
+"""How an evaluation scores the predictions of devices: by the metric of their task, or by a user's functions.
+
+A user's scores of single examples are computed inside `Learner.predict`, which gets inputs and targets together.
+`Algorithm.predict` is the only way to the models of every algorithm.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -2,6 +2,10 @@
 
 The bucket is the truth, and the local copy may vanish at any time. A file that is missing locally therefore means
 nothing: only `Mirror.remove`, `Mirror.set_aside` and the arrival of a newer checkpoint delete anything in the bucket.
+
+A run in a bucket is finished once it has `summary.json`, but a checkpoint is marked while it is incomplete. Two
+processes may upload one run, and a marker would hide the finished copy. A checkpoint has one writer, and must also be
+hidden while it is deleted.
 """
 
 import atexit

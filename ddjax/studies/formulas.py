@@ -1,4 +1,8 @@
-"""Evaluation of the formulas in the settings of a run, which need the constants of its problem."""
+"""Evaluation of the formulas in the settings of a run, which need the constants of its problem.
+
+The constants for a formula come from a build in which the formula's setting has its default. The constants need the
+data, the graph and the model, but none of the algorithm's numbers.
+"""
 
 from typing import Any
 

@@ -1,4 +1,8 @@
-"""A run of a convergence study as the job of a sweep's worker, and the files in which its results are stored."""
+"""A run of a convergence study as the job of a sweep's worker, and the files in which its results are stored.
+
+A convergence study is a sweep whose workers execute a `StudyJob`; one run covers a whole search for a step size.
+Studies then share the planner, the store and the pool, and a search can adapt its grid without storing its trials.
+"""
 
 import itertools
 import json

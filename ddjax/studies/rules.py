@@ -1,4 +1,8 @@
-"""Hyperparameters of a study that are given as a formula of the problem's constants, or as a range to tune."""
+"""Hyperparameters of a study that are given as a formula of the problem's constants, or as a range to tune.
+
+In a study with a target, a run has diverged when its error exceeds 10⁶ times the largest error of the first ten checks.
+A run that starts near the optimum has a tiny initial error, which a healthy run can exceed by far.
+"""
 
 import ast
 import contextlib

@@ -1,4 +1,8 @@
-"""Settings of a study of convergence."""
+"""Settings of a study of convergence.
+
+The `cost` of a study is not part of the names of its runs, although tuning depends on it. Stored studies keep their
+names, and any cost can still be reported from a folder.
+"""
 
 import contextlib
 import dataclasses

@@ -3,6 +3,9 @@
 Spreading a run over accelerators changes its results by rounding, and so does splitting a batch. The allocation
 therefore depends only on the whole list of runs and on the accelerators of one process. It never depends on timings,
 free memory, the number of processes or the runs that have finished. All times are nominal, as in `Estimate.work`.
+
+`sweep.json` records the nominal costs of each program. Accelerators are allocated for the whole sweep, but a process
+then builds only the runs that it executes.
 """
 
 import math

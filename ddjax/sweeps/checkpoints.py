@@ -1,4 +1,8 @@
-"""Checkpoints of the batches of a sweep, in `unfinished/` within its folder; a single run is a batch of one."""
+"""Checkpoints of the batches of a sweep, in `unfinished/` within its folder; a single run is a batch of one.
+
+A checkpoint of a sweep holds a whole batch, and passes through host memory. All runs of a batch must continue in the
+same round, and Orbax takes no process-local JAX arrays under `jax.distributed`.
+"""
 
 import contextlib
 import functools

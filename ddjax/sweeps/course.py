@@ -94,10 +94,20 @@ def _find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Pa
 
 def check_runs(cells: Sequence[SweepRun]) -> None:
     """Check the settings of every run; raise `InputError` with the label of a run whose settings are wrong."""
+    first_seeds = {run.name for run in _keep_first_seeds(cells)}
     for run in cells:
         with blaming(run.grid.name), blaming(f"run {run.label}"):
             run.settings.check()
-            resolution.check_settings(run.settings)
+            if run.name in first_seeds:
+                resolution.check_settings(run.settings)
+
+
+def _keep_first_seeds(runs: Sequence[SweepRun]) -> list[SweepRun]:
+    """Return one run of each configuration in each grid, for the checks that do not depend on the seed."""
+    first: dict[tuple[str, str], SweepRun] = {}
+    for run in runs:
+        first.setdefault((run.grid.name, repr(run.values | {"seed": 0})), run)
+    return [*first.values()]
 
 
 def plan_from_command_line(
@@ -222,6 +232,7 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
         reporter.say(f"not used: {', '.join(f'--{LISTED[name].flag}' for name in unused)}")
     for name, lacking in find_withheld([run.values for run in runs], names).items():
         reporter.say(f"note: --{LISTED[name].flag} does not apply to {join_with_and(lacking)}")
+    runs = _keep_first_seeds(runs)
     zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
     idle = (resolution.describe_idle_settings(run.settings, {*unused, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):

@@ -1,4 +1,11 @@
-"""Compilation of a sweep's next programs on idle host cores, while the accelerators train earlier runs."""
+"""Compilation of a sweep's next programs on idle host cores, while the accelerators train earlier runs.
+
+A program that was compiled ahead reaches its run through JAX's own caches. The run makes the same call as without
+compiling ahead, so it gets the same program, or the compiler's error.
+
+Compiling ahead begins after planning, and builds the runs of a batch a second time. Only then are the shard, the
+allocation and the order known, and `--autotune` has ended. Keeping the built runs would keep their data.
+"""
 
 import contextlib
 import threading

@@ -1,4 +1,8 @@
-"""Recognition of a sweep's runs on another node, whose processor may round the values of a grid differently."""
+"""Recognition of a sweep's runs on another node, whose processor may round the values of a grid differently.
+
+The name of a run keeps the digest of its objects' source, except in a job array. A fingerprint needs the data, which
+are read after planning. Tasks that start together cannot agree on a digest that covers their job's id.
+"""
 
 import collections
 import math

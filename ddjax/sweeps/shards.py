@@ -1,4 +1,11 @@
-"""Division of a sweep among processes that share only its folder, such as the tasks of an array job."""
+"""Division of a sweep among processes that share only its folder, such as the tasks of an array job.
+
+Shards divide the work by a nominal speed. They never talk to each other, so any measured number would let them disagree
+and leave runs out.
+
+`--array=0-1` after `--array=0-3` counts as a whole array. Slurm cannot tell it from a resubmission of two tasks, and
+this reading leaves no run out.
+"""
 
 import os
 import threading

@@ -4,6 +4,15 @@ Each file or folder is written under another name and then renamed, so that it i
 be killed at any time, and several processes may share the folder. The finished runs are the truth, and are only
 ever added; the tables are derived from them. A damaged run counts as unfinished, and only the process that repeats
 it moves it aside.
+
+If two labels share a run, the run is executed once, and its folder is copied for the second label. Tables, selection
+and reports then need no run with several labels.
+
+Only the shard that repeats a damaged run moves it aside. Another shard might move the repeated run, because a bucket
+has no locks.
+
+Before it starts, a shard downloads one `config.json` for all runs that differ only in numbers. Only a text can name a
+file or code whose digest must be compared.
 """
 
 import contextlib
@@ -104,6 +113,7 @@ class Store:
         self._unsent: list[str] = []  # files of finished runs
         self._outdated: list[str] = []  # files to delete at the URL once those have arrived
         self._executed: list[str] = []
+        self._configs: dict[str, dict[str, Any]] = {}  # of finished runs, which never change
         self._digests: dict[str, str] = {}  # of the input files
         self._refresh(INDEX)
         fresh = name_for_job_array(cells) if is_sharded else cells
@@ -183,6 +193,7 @@ class Store:
         """Move the damaged ones among these runs to `damaged/`, so that they can be repeated."""
         for run in runs:
             if self.inventory.damaged.pop(run.name, ""):
+                self._configs.pop(run.name, None)
                 self._mirror.set_aside(self.path, f"cells/{run.name}")
 
     def _read_tables(self, poll: Poll = lambda: None) -> tuple[Results, pd.DataFrame, pd.DataFrame]:
@@ -292,7 +303,8 @@ class Store:
     def read_configs(self) -> dict[str, dict[str, Any]]:
         """Return name → `config.json` for the finished runs; at a URL, at least for those of `_fetch_configs`."""
         with self._mirror.guard(self.path, self._fetch_configs()):
-            return read_configs(self.path, self.inventory.damaged)
+            self._configs |= read_configs(self.path, {*self.inventory.damaged, *self._configs})
+        return {name: self._configs[name] for name in sorted(self._configs) if name not in self.inventory.damaged}
 
     def holds(self, cell: SweepRun) -> bool:
         """Return whether a run is finished."""

@@ -29,7 +29,6 @@ from ddjax.experiments.runner import (
     UndefinedScoreWarner,
 )
 from ddjax.settings.resolution import destabilizing_settings
-from ddjax.settings.settings import Settings
 from ddjax.simulation import Progress, Simulation
 from ddjax.simulation.batch import fill_batch, iterate_batch
 from ddjax.simulation.simulation import has_data, precompile
@@ -151,14 +150,6 @@ class TrainingJob(NamedTuple):
             folder = None
         with folder.open(batch, channel.warn, channel.poll) if folder else contextlib.nullcontext() as checkpoints:
             return _Training(self, batch, channel, checkpoints).execute(mesh, like)
-
-
-def execute_run(
-    settings: Settings, mesh: jax.sharding.Mesh, like: Simulation | None, report: Callable[[RunUpdate], None]
-) -> tuple[Outcome, Simulation | None]:
-    """Execute a single run without storing anything, as `TrainingJob.execute` does."""
-    (outcome,), simulation = TrainingJob().execute(RunBatch([SweepRun("", "", settings, {})]), mesh, like, report)
-    return outcome, simulation
 
 
 class _Training:

@@ -427,11 +427,6 @@ def call_on_worker(function: Callable[..., Any], arguments: tuple) -> Any:
         return function(*arguments)
 
 
-def run_on_worker(cell: SweepRun, report: Callable[[str, RunUpdate], None]) -> Outcome:
-    """Execute a run on an idle accelerator, and pass its name and progress to `report`."""
-    return run_batch_on_worker(RunBatch([cell]), report=report)[0]
-
-
 def run_batch_on_worker(
     batch: RunBatch, upcoming: Sequence[RunBatch] = (), *, report: Callable[[str, RunUpdate], None], job: Job = TRAINING
 ) -> list[Outcome]:

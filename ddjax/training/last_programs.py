@@ -1,4 +1,8 @@
-"""The programs of a process's last single run, which spare the next run in a loop the time of tracing."""
+"""The programs of a process's last single run, which spare the next run in a loop the time of tracing.
+
+`ddjax.train` keeps its last programs in a variable of its module. A loop of calls has no object that could hold them.
+Runs with a user's objects are never kept, because their code can change between calls.
+"""
 
 import jax
 

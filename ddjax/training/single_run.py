@@ -1,4 +1,8 @@
-"""Execution of one training run, used by both the function `ddjax.train` and the command `ddjax train`."""
+"""Execution of one training run, used by both the function `ddjax.train` and the command `ddjax train`.
+
+`ddjax train` draws its figures itself, after training. A forked process saves one to three seconds, but can deadlock,
+and a thread slows the run by as much as it saves.
+"""
 
 import contextlib
 import dataclasses

@@ -1,4 +1,12 @@
-"""The built-in consensus rules; `distillation` documents them."""
+"""The built-in consensus rules; `distillation` documents them.
+
+The rule `tracking` uses the adapt-then-combine order. This order learns better than the reverse, and the mean of the
+estimates is the same in both.
+
+With `gradient` and `tracking`, the soft decisions that devices mix come from the forward pass of the training step, so
+they are one optimizer step old. A second forward pass would make each round more expensive, and the stationary points
+are the same.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,8 @@
-"""The arguments `s` and `net` of a consensus rule, and its initial tables."""
+"""The arguments `s` and `net` of a consensus rule, and its initial tables.
+
+The `mask` of a rule weighs the loss, but does not change batch statistics. In the first round, the paper's rule masks
+all examples, and BatchNorm would have none left.
+"""
 
 import dataclasses
 import numbers

@@ -2,6 +2,9 @@
 
 Every path from the result of an upload to an array that the devices need must pass a broadcast. The arrays of a minimum
 cut through the other paths are the cheapest further broadcasts with which the method could run.
+
+A method's missing broadcasts are a minimum cut in its traced program (`methods/implicit.py`). JAX arrays cannot record
+who holds them, and a server's array that the devices use twice must count once.
 """
 
 import math

@@ -19,26 +19,11 @@ from ddjax.text.phrases import format_count
 from ddjax.types import working_dtype
 
 
-def read_libsvm(path: str, seed: int, task: str = "") -> Dataset:
-    """Read a file with one line `target column:value …` per example; the value of an omitted column is 0.
-
-    The test set is read from a file in the same folder that has the same name with an additional `.t`. For example, the
-    test file of `a9a` is `a9a.t`, and the test file of `a.libsvm` is `a.t.libsvm` or `a.libsvm.t`. If there is no such
-    file, a fifth of the examples is drawn for testing. Both files may be compressed. Columns are numbered from 1, or
-    from 0 if one of the files has a column 0.
-
-    Args:
-      path: path of the file.
-      seed: seed of the random split into training and test examples; unused if there is a test file.
-      task: `classification` or `regression`; empty to decide from the targets.
-
-    Raises:
-      InputError: the file does not exist, or a line is malformed; the message names the line.
-    """
-    return _build_dataset(ReadOptions(seed, task=task), path)
-
-
 def _build_dataset(options: ReadOptions, path: str) -> Dataset:
+    """Read a file with one line `target column:value …` per example, and its test file, such as `a9a.t`.
+
+    Columns are numbered from 1, or from 0 if one of the files has a column 0. An omitted column has the value 0.
+    """
     options = options._replace(partition="", owner_key="", new=False)
     return assemble_dataset(_open_libsvm(options, path), options)
 

@@ -1,4 +1,8 @@
-"""Quick parsing of signals that have only finite numbers below an optional header."""
+"""Quick parsing of signals that have only finite numbers below an optional header.
+
+A signal is parsed as a table only if it is more than numbers below a header. The plain parser is several times as fast,
+and tells decimal commas from separators more reliably in files without a header.
+"""
 
 import re
 from collections.abc import Sequence

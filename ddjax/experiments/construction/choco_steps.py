@@ -2,6 +2,9 @@
 
 The step sizes of the convergence proofs are far too small in practice. The constants here are fitted to stay just below
 the step size at which CHOCO-Gossip diverges, both alone and in the training of small models.
+
+CHOCO's default step comes from compressing uniform random messages. This also covers users' compressors. Gaussian
+messages overstate what top-k keeps under error feedback.
 """
 
 import functools

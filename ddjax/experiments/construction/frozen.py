@@ -1,4 +1,8 @@
-"""Selection of the parameters that the setting `frozen` names, and the values that they keep."""
+"""Selection of the parameters that the setting `frozen` names, and the values that they keep.
+
+Frozen parameters that are drawn at random are the same on all devices, and are constants of the programs. No algorithm
+can move or send them. The price is that a sweep compiles once per seed.
+"""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,12 @@
-"""The default learning rate, which follows from the optimizer, the model and the dataset."""
+"""The default learning rate, which follows from the optimizer, the model and the dataset.
+
+In regression, all algorithms get the same default learning rate, which follows from the initial Jacobian on the whole
+training set. Units and scales differ between datasets, and algorithms must stay comparable. Only a constant
+distillation weight gets a smaller rate.
+
+In regression, Polyak's limit is halved only at the default learning rate, whether the limit is given or not. A given
+rate keeps its results, and a sweep gives a default limit and a given limit of 1 the same name.
+"""
 
 import dataclasses
 import math

@@ -1,4 +1,14 @@
-"""Attachment of a user's loss and metrics to a run, with the checks that they fit the models and the targets."""
+"""Attachment of a user's loss and metrics to a run, with the checks that they fit the models and the targets.
+
+With a user's loss, class labels and logits `[B, K]` remain a classification, whose main score is the accuracy. All
+algorithms for classes then work, and runs with and without label smoothing share a report.
+
+A loss of a whole minibatch is tested on minibatches of 64 examples, whatever `batch_size` is. A contrastive loss grows
+with its batch, so a sweep would otherwise always select the smallest batch size.
+
+Only algorithms that distill take the entry `logits` of a dictionary for soft decisions. Other algorithms need no soft
+decisions, so `predict` returns the whole dictionary.
+"""
 
 import itertools
 import math

@@ -1,4 +1,8 @@
-"""Comparison of the data and the graph of a stored run with what this version reads from the same sources."""
+"""Comparison of the data and the graph of a stored run with what this version reads from the same sources.
+
+Corrections of readers have no rule of their own; the stored digest of the data and the graph is compared with today's.
+The old readers can then be deleted. A report reads the data again only for the kinds of sources that were ever misread.
+"""
 
 import dataclasses
 import json

@@ -1,4 +1,8 @@
-"""Translation of a `sweep.json`, and the matching of its runs with those that this version plans."""
+"""Translation of a `sweep.json`, and the matching of its runs with those that this version plans.
+
+The finished runs of a translated sweep keep their `config.json`, which is translated in each reading. Finished work is
+only added, and has checksums. Only `sweep.json` is written anew.
+"""
 
 import dataclasses
 import functools

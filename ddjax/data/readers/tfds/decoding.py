@@ -1,4 +1,8 @@
-"""Decoding of a split's records into one array for each feature."""
+"""Decoding of a split's records into one array for each feature.
+
+TFDS's records are parsed with its protocol buffers, not read through `tfds.data_source`. That function cannot read
+TFRecord, and decodes each example several times as slowly.
+"""
 
 import io
 import itertools
