@@ -58,8 +58,10 @@ SIZES = Size(rows=2000, files=100, devices=8, seeds=1), Size(rows=200_000, files
 
 
 def run_python(*arguments: str) -> None:
-    """Run a new Python process, and raise an error if it fails."""
-    subprocess.run([sys.executable, *arguments], check=True, capture_output=True, timeout=1800)
+    """Run a new Python process, and exit with its message if it fails."""
+    process = subprocess.run([sys.executable, *arguments], check=False, capture_output=True, text=True, timeout=1800)
+    if process.returncode:
+        sys.exit(process.stderr)
 
 
 def run_command(line: str) -> None:
@@ -130,7 +132,7 @@ def list_command_waits(size: Size) -> Iterator[Wait]:
     lines: dict[str, Callable[[], str]] = {
         "`ddjax train`": lambda: f"{train} --output_dir={next(folders)}",
         "`ddjax train --resume`": lambda: f"train --resume --output_dir=resumed --rounds={next(rounds)}",
-        "`ddjax predict`": lambda: "predict run table.npz --output=predictions.csv",
+        "`ddjax predict`": lambda: f"predict run table.npz --output={next(folders)}.csv",
         "`ddjax sweep`, finished": lambda: sweep,
         "`ddjax status`": lambda: "status sweep",
         "`ddjax report`": lambda: "report sweep",
@@ -202,14 +204,14 @@ def list_function_waits(size: Size) -> Iterator[Wait]:
 
 
 def measure(wait: Wait) -> str:
-    """Call ddjax and its peer alternately, and format their median times; a first call of each is a warm-up."""
+    """Call ddjax and its peer alternately, and format their median times, which leave out a slow first call."""
     times: list[list[float]] = [[], []]
-    for _ in range(1 + REPEATS):
+    for _ in range(REPEATS):
         for function, seconds in zip((wait.ours, wait.peer), times, strict=True):
             start = time.perf_counter()
             function()
             seconds.append(time.perf_counter() - start)
-    ours, theirs = (median(seconds[1:]) for seconds in times)
+    ours, theirs = map(median, times)
     return f"{ours:.2g} ({theirs:.2g})"
 
 

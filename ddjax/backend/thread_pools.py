@@ -1,7 +1,6 @@
 """Thread pools that successive sweeps reuse, because glibc keeps up to 64 MiB for each thread that has exited.
 
-Over 24 sweeps of 50 MB, a process stays below
-550 MB; with new threads, it grows to 750 MB.
+Over 24 sweeps of 50 MB, a process stays below 550 MB; with new threads, it grows to 750 MB.
 """
 
 import collections

@@ -1,7 +1,6 @@
 """Sparse inputs, which pass through partitions and minibatches as the numbers of their rows in one matrix.
 
-A sparse example is the number of its row, and the linear model holds the matrix. Partitions, minibatches and sharding
-then need no sparse type, and no round copies rows.
+The linear model holds the matrix, so sharding needs no sparse type, and no round copies rows.
 """
 
 import math

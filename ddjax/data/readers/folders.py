@@ -1,7 +1,6 @@
 """Folders of images, recordings or texts, which are listed into a table with one row for each file.
 
-Tables already have targets, owners and splits, so no
-layout needs a reader of its own.
+Tables already have targets, owners and splits, so no layout needs a reader of its own.
 """
 
 import os
