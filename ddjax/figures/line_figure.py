@@ -30,6 +30,7 @@ from ddjax.text.units import format_mean
 _DASHES = ("none", "6 3", "7 3 2 3", "2 3", "7 2 2 2 2 2", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
 _WIDTHS = {"column": 3.25, "page": 6.75}  # inches, as in the template of ICML
 _DODGE = 3.5  # points between the error bars of two curves at one value of x
+_WIDEST_DODGE = 24  # points that all these error bars span, which keeps them within the axes
 _MOST_MARKERS = 11  # a line with more points marks only some
 _CUT = "Intervals that leave the axes are cut."
 _RC: dict[Any, Any] = {
@@ -256,7 +257,7 @@ def _find_offset(panel: Panel, place: int) -> float:
     if panel.kind != "points" and not (panel.kind == "bars" and has_bars):
         return 0
     moved = [number for number, line in enumerate(panel.lines) if not line.is_level]
-    step = min(_DODGE * (2 if panel.kind == "points" else 1), max(1.5, 20 / len(moved)))
+    step = min(_DODGE * (2 if panel.kind == "points" else 1), max(1.5, 20 / len(moved)), _WIDEST_DODGE / len(moved))
     return step * (moved.index(place) - (len(moved) - 1) / 2)
 
 
@@ -366,7 +367,10 @@ def fix_layout(fig: Figure) -> None:
     """Compute the layout once; while a figure has a layout engine, Matplotlib draws it twice for each file."""
     with default_style(_RC):
         if engine := fig.get_layout_engine():
+            dpi = fig.dpi
+            fig.set_dpi(300)  # at a low resolution, rounding to pixels makes texts higher than in the files
             engine.execute(fig)
+            fig.set_dpi(dpi)
         fig.set_layout_engine(None)
 
 

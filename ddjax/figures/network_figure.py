@@ -239,7 +239,7 @@ def draw_devices(
     devices = len(scores)
     distance = np.quantile(KDTree(at).query(at, 2)[0][:, 1], 0.3) if len(at) > 1 else 2.0
     width = float(np.clip(0.7 * distance * side * 72 / 2.3, 5, 16))  # width of a marker, in points
-    edge: dict[str, Any] = {"edgecolors": _INK, "linewidths": 0.6 if width > 5 else 0.2}
+    edge: dict[str, Any] = {"edgecolors": _INK, "linewidths": 0.6 if width > 5 else 0.2, "clip_on": False}
     for model in dict.fromkeys(models.tolist()):
         members = models == model
         marker = marks[model]
