@@ -75,6 +75,7 @@ def test_a_cnn_trains_without_kernels_that_fail(monkeypatch):
 
 
 def test_built_in_models_train_without_any_unstable_interface(monkeypatch):
+    monkeypatch.setattr("ddjax.api.functions._LAST_PROGRAMS", None)
     settings = base_settings("distillation", models="mlp_4", verbose=False)
     expected = ddjax.train(**settings).summary
     monkeypatch.setattr(unstable.Interface, "find", lambda interface: None)
