@@ -91,7 +91,7 @@ nav:
   - Notebooks:
       - A first network: notebooks/first_network.ipynb
       - Your own data: notebooks/own_data.ipynb
-      - An algorithm by hand: notebooks/own_algorithm.ipynb
+      - Your own algorithm: notebooks/own_algorithm.ipynb
       - A sweep in pandas: notebooks/sweep_pandas.ipynb
   - Reference:
       - Settings: reference/settings.md

@@ -40,7 +40,7 @@ def test_a_run_and_a_study_need_neither_unix_nor_unicode():
 def test_a_folder_is_released_where_an_open_file_cannot_be_removed(tmp_path, monkeypatch):
     lock, unlink = FolderLock(str(tmp_path / "run"), ""), Path.unlink
     refuse = mock.Mock(side_effect=PermissionError)
-    monkeypatch.setattr(Path, "unlink", lambda path, **_: unlink(path) if not lock._lock.is_locked else refuse())
+    monkeypatch.setattr(Path, "unlink", lambda path, **rest: refuse() if lock._lock.is_locked else unlink(path, **rest))
     lock.release()
     assert not [*tmp_path.iterdir()]
 
