@@ -5,6 +5,7 @@ import platform
 import subprocess
 import sys
 
+import jax
 import pytest
 
 import ddjax
@@ -34,7 +35,9 @@ def test_sweeps_over_50_megabytes_do_not_grow_the_process(tmp_path):
 @pytest.mark.parametrize("algorithm", ["dsgd", "fedproto"])
 def test_no_data_wait_for_the_garbage_collector(function, algorithm):
     def count_problems():
-        return sum(type(value) is Problem for value in gc.get_objects())
+        """Problems that have only shapes do not count; the last programs keep those."""
+        problems = [value for value in gc.get_objects() if type(value) is Problem]
+        return sum(any(type(leaf) is not jax.ShapeDtypeStruct for leaf in jax.tree.leaves(item)) for item in problems)
 
     gc.collect()
     before = count_problems()

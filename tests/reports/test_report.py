@@ -120,7 +120,8 @@ def test_devices_that_do_better_alone_are_counted_by_hand(sweep, metric):
         scores = {n: [good] * up + [bad] * down + [0] * (size - up - down) for n, (up, down, size) in gains.items()}
         write_private(sweep / "cells" / cell, metric, scores | {4: ["nan"] * 9})
     stored = read.read_results([sweep])
-    stored = stored._replace(cells=stored.cells.assign(private_test="0.2"), names=[*stored.names, "private_test"])
+    cells = stored.cells.assign(private_test="0.2", **{f"{metric}_private_mean": 0.5})
+    stored = stored._replace(cells=cells, names=[*stored.names, "private_test"])
     found, (panel,) = alone.compare_with_local(stored, curves.find_curves(stored))
     shares = found.cells[found.cells["status"] == "done"].groupby("algorithm")["devices_harmed"].agg(["min", "max"])
     np.testing.assert_allclose(shares.loc[["dsgd", "distillation"]], 2 / 3)
