@@ -35,8 +35,8 @@ def row_average() -> Mixer:
       >>> mixer = ddjax.mixing.average.row_average()
       >>> for _ in range(50):
       ...     x, *_ = mixer.mix(key, x, mixer.init(x, 1), star)
-      >>> print(x[:, 0].round(2))  # (4·0 + 2·3 + 2·0 + 2·0) / 10
-      [0.6 0.6 0.6 0.6]
+      >>> print(*(f"{value:.2f}" for value in x[:, 0]))  # (4·0 + 2·3 + 2·0 + 2·0) / 10
+      0.60 0.60 0.60 0.60
     """
     return weighted_average()._replace(name="row_average", weights="row", traits=frozenset({"linear", "biased"}))
 
