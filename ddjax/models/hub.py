@@ -285,7 +285,8 @@ class Pretrained:
         if self._pooling == "lasttoken":
             return hidden[range(len(hidden)), mask.sum(1) - 1]
         if self._unpooled:
-            hidden, mask = hidden[:, self._unpooled :], mask[:, self._unpooled :]
+            hidden = hidden[:, self._unpooled :]
+            mask = mask[:, self._unpooled :]
         if self._pooling == "cls":
             return hidden[:, 0]
         return (hidden * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1)

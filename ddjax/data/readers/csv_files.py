@@ -20,7 +20,8 @@ from ddjax.text.phrases import format_count
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_HEAD_LINES, _HEAD_BYTES = 120, 2**17  # the least part of a file that shows its layout
+_HEAD_LINES = 120  # with the next limit, the least part of a file that shows its layout
+_HEAD_BYTES = 2**17
 _EXCEL = re.compile(rb'"?sep=([ -~\t])"?[;,\t]*(?=\r|\n)', re.IGNORECASE)
 _ARFF = re.compile(r"(?:\s*+%[^\r\n]*+)*+\s*@relation", re.IGNORECASE)
 _TOTAL = re.compile(r"((grand |sub)?totals?|sum|summe|gesamt(summe)?|insgesamt):?", re.IGNORECASE)

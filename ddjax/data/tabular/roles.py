@@ -150,9 +150,8 @@ def _holds_free_text(table: Table, name: str) -> bool:
     """Return whether a column has sentences that are no dates or quantities, and too many for categories."""
     if not is_string(table.data[name].type):
         return False
-    if not _has_sentences(table.sample(name)) or len(table.encode(name).distinct) <= min(
-        MAX_CATEGORIES, table.rows // 2
-    ):
+    most_categories = min(MAX_CATEGORIES, table.rows // 2)
+    if not _has_sentences(table.sample(name)) or len(table.encode(name).distinct) <= most_categories:
         return False
     return parse_columns(table, [name])[name].kind == "texts"
 
