@@ -120,9 +120,10 @@ def list_sizes(folder: Path) -> dict[str, int]:
     """Return name → bytes for the files below a folder, which another process may be removing."""
     sizes = {}
     for parent, _, names in os.walk(folder):
-        for path in (Path(parent, name) for name in names):
+        prefix = parent.removeprefix(str(folder)).replace(os.sep, "/")  # pathlib would take longer than the disk
+        for name in names:
             with contextlib.suppress(FileNotFoundError):
-                sizes[path.relative_to(folder).as_posix()] = path.stat().st_size
+                sizes[f"{prefix}/{name}".lstrip("/")] = os.path.getsize(os.path.join(parent, name))
     return sizes
 
 

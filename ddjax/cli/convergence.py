@@ -14,7 +14,6 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-import jax
 import pandas as pd
 
 from ddjax.backend.waits import observe_waits, waiting_for
@@ -30,7 +29,6 @@ from ddjax.storage.files import FolderLock
 from ddjax.studies import running
 from ddjax.studies.settings import StudySettings, study_fields
 from ddjax.sweeps.context import open_sweep
-from ddjax.sweeps.plan import SweepRun
 from ddjax.text.commands import command_invocation, message_prefix
 
 
@@ -40,18 +38,6 @@ class _Console(sweep._Console):
     def conclude(self, path: Path | str, finished: int, total: int, failures: pd.DataFrame) -> None:
         if failed := sum(failures["status"] == "failed"):
             self.warn(f"{failed} of {total} runs failed; {path}/failures.csv says why")
-
-
-def plan_study_runs(command_line: CommandLine) -> list[SweepRun]:
-    """Return the runs of a convergence study: one per combination of flag values, as in a sweep.
-
-    Omitted flags take the defaults of `ddjax convergence`, which differ from those of `ddjax sweep`.
-    """
-    if "precision" not in command_line.present and jax.default_backend() == "tpu":
-        values = command_line.values | {"precision": "float32"}
-        present = command_line.present | {"precision"}
-        command_line = command_line._replace(values=values, present=present)
-    return running.plan_study(command_line, _Console().warn)
 
 
 def run_study(command_line: CommandLine) -> int:

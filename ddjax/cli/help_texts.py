@@ -11,9 +11,7 @@ from ddjax.errors import unknown_name_error
 from ddjax.settings.fields import ADDED_SECTION, Field, stored_name
 from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.settings.resolution import used_by
-from ddjax.settings.settings import select_fields
 
-MAIN = select_fields(lambda field: field.is_main).keys()  # of a run
 _EXAMPLE_ALGORITHMS = ["distillation", "student_distillation", "fedavg", "scaffold", "dsgd", "local"]
 _FEW = 6  # `--help` shows all flags of a command that has at most this many
 

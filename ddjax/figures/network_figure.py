@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
-from scipy.spatial import KDTree
+import scipy  # which loads the slow `scipy.spatial` only on first use
 
 from ddjax.errors import InputError
 from ddjax.figures.figure_style import (
@@ -237,7 +237,7 @@ def draw_devices(
       Whether a circle marks the worst device; there is no circle if all scores are equal.
     """
     devices = len(scores)
-    distance = np.quantile(KDTree(at).query(at, 2)[0][:, 1], 0.3) if len(at) > 1 else 2.0
+    distance = np.quantile(scipy.spatial.KDTree(at).query(at, 2)[0][:, 1], 0.3) if len(at) > 1 else 2.0
     width = float(np.clip(0.7 * distance * side * 72 / 2.3, 5, 16))  # width of a marker, in points
     edge: dict[str, Any] = {"edgecolors": _INK, "linewidths": 0.6 if width > 5 else 0.2, "clip_on": False}
     for model in dict.fromkeys(models.tolist()):

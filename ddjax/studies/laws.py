@@ -3,7 +3,7 @@
 from typing import Any
 
 import numpy as np
-from scipy import integrate
+import scipy  # which loads the slow `scipy.integrate` only on first use
 
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
@@ -77,7 +77,7 @@ def predict_slopes(
         predict("consensus_error", eta**2, bound=True)
     if averages and settings.batch_size:
         total, squares = (
-            integrate.cumulative_trapezoid(steps, rounds, initial=0) + steps[0] for steps in (eta, eta**2)
+            scipy.integrate.cumulative_trapezoid(steps, rounds, initial=0) + steps[0] for steps in (eta, eta**2)
         )
         predict("gradient_norm_sq_running", 1 / total, squares / total, bound=True)
     rate = float(np.mean(facts.get("predicted_rate", 0)))

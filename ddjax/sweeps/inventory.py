@@ -3,7 +3,9 @@
 import contextlib
 import fnmatch
 import functools
+import glob
 import json
+import os
 import re
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -62,7 +64,7 @@ class Inventory:
     def _list_names(self, pattern: str) -> list[str]:
         """Return the paths within the folder that match a glob pattern."""
         if not self._mirror.url:
-            names = [path.relative_to(self._path).as_posix() for path in self._path.glob(pattern)]
+            names = [name.replace(os.sep, "/") for name in glob.glob(pattern, root_dir=self._path)]
             return [name for name in names if not layout.is_hidden(name)]
         depth = pattern.count("/") + 1
         parents = {"/".join(name.split("/")[:depth]) for name in self._mirror.list_names(self._path)}

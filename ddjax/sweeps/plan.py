@@ -242,7 +242,7 @@ def _apply_exclusions(
     """Sort the results of `_expand_grids` by the results of `_parse_exclusions`."""
     result = _Combinations([], [], [], set())
     for grid, settings, conditions in combinations:
-        values = used_values(settings)
+        values = used_values(settings) if exclusions else {}
         formulas = _list_used_formulas(grid, values).items()
         requested = (values | conditions).items()
         matches = {text for text, exclusion in exclusions.items() if exclusion.items() - formulas <= requested}
@@ -300,11 +300,11 @@ def _expand_grids(
             lists = lists | {"devices": [str(size)]}  # also for the generated graphs with which a file is compared
         used = []
         with blaming(grid.name):
-            axes = [*_grid_axes(lists, zips), [{"seed": seed} for seed in seeds]]
-            count += math.prod(map(len, axes))
+            axes = _grid_axes(lists, zips)
+            count += len(seeds) * math.prod(map(len, axes))
             check_count(count, MOST_RUNS, "combinations of settings and seeds", "list fewer values or seeds")
             for point in itertools.product(*axes):
-                texts = {name: text for part in point for name, text in part.items()}
+                texts = {name: text for part in (*point, {"seed": seeds[0]}) for name, text in part.items()}
                 values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 written = Settings(**common, **values)
                 with share_results(tasks):
@@ -314,7 +314,9 @@ def _expand_grids(
                     settings = drop_unused_settings(settings, values)  # such as `delta`
                 if grid.lists:
                     used.append(used_values(settings))
-                yield grid._replace(formulas=list_formulas(written)), settings, conditions
+                with_formulas = grid._replace(formulas=list_formulas(written))
+                for seed in seeds:  # no default depends on the seed
+                    yield with_formulas, dataclasses.replace(settings, seed=fields["seed"].parse(seed)), conditions
             if not grid.overridden:
                 _check_used(grid.lists.keys() - set(inherited) - _list_scheduled(grid), used, strict=True)
 

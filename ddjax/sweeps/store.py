@@ -505,11 +505,12 @@ class Store:
         if not self._refresh(_RESULTS, patient):
             return None
         self.verify_runs(poll=poll)
-        if self._copy_shared_runs() and not self._refresh(_RESULTS, patient):
-            return None
+        if self._copy_shared_runs():
+            if not self._refresh(_RESULTS, patient):
+                return None
+            self.verify_runs(poll=poll)
         self._remove_checkpoints()
         while True:
-            self.verify_runs(poll=poll)
             before = self._list_ended()
             with self.reading_runs():
                 results, timings, failures = self._read_tables(poll)
@@ -520,6 +521,7 @@ class Store:
             self.write_files({"failures.csv": frame_to_csv(failures), "timings.csv": frame_to_csv(timings)})
             if not self._refresh(_RESULTS, patient) or before == self._list_ended():
                 return failures
+            self.verify_runs(poll=poll)
 
     def _write_results(self, results: Results, poll: Poll) -> None:
         writers = {"results.csv": results.write_csv, "results.parquet": results.write_parquet}

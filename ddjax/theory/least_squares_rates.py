@@ -1,7 +1,7 @@
 """Convergence rates of linear models with squared loss, in closed form and in float64."""
 
 import numpy as np
-import scipy.optimize
+import scipy  # which loads the slow `scipy.optimize` only on first use
 
 from ddjax.theory.least_squares import RANK, NormalEquations, identifiable_directions, joint_system
 

@@ -10,7 +10,6 @@ from unittest import mock
 import jax
 import pytest
 
-from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.flags import parse_command_line
 from ddjax.storage.files import FolderLock
 from ddjax.studies.running import plan_study, prepare_study
@@ -49,9 +48,8 @@ def test_a_folder_is_released_where_an_open_file_cannot_be_removed(tmp_path, mon
 def test_a_study_takes_the_precision_that_its_backend_supports(monkeypatch, tmp_path, backend, precision):
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
     request = parse_command_line(study_fields(), ["", "--algorithm=dsgd", "--target_error=1e-3"])
-    (run,) = plan_study_runs(request)
-    (executed,) = plan_study(prepare_study(request, tmp_path, Reporter()), print)
-    assert run.settings.precision == executed.settings.precision == precision
+    (run,) = plan_study(prepare_study(request, tmp_path, Reporter()), print)
+    assert run.settings.precision == precision
 
 
 def test_a_scheduler_is_asked_from_a_running_event_loop():

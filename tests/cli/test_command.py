@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from ddjax import __version__
-from ddjax.cli.help_texts import MAIN
+from ddjax.settings.settings import select_fields
 from ddjax.text import commands
 from ddjax_command import main
 
@@ -54,7 +54,7 @@ def test_help_of_each_command_fits_on_a_screen_and_names_the_rest(call):
         titles = re.findall(r"^([A-Z][\w ]+)(?: \(.*\))?:$", every.split("\n\n", 1)[1], re.MULTILINE)
         if flags_in(out) < flags_in(every):
             assert f"title: {', '.join(titles)}." in " ".join(out.split()), script
-    assert set(MAIN) <= main
+    assert select_fields(lambda field: field.is_main).keys() <= main
 
 
 def test_help_of_a_command_with_few_flags_shows_all(call):

@@ -14,7 +14,6 @@ from testlib.samples import sample
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
-from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.flags import parse_command_line
 from ddjax.data import PARTITIONS
 from ddjax.experiments.construction.profiles import PROFILES
@@ -23,6 +22,7 @@ from ddjax.models import MODELS
 from ddjax.networks import TOPOLOGIES
 from ddjax.networks.weights import MIXING_WEIGHTS
 from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
+from ddjax.studies.running import plan_study
 from ddjax.studies.settings import study_fields
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
@@ -143,6 +143,6 @@ def test_flag_files_are_understood(name, tmp_path, monkeypatch):
     if "ddjax benchmark" in text:
         assert expand_cases(parse_command_line(benchmark_fields(), [*line, "--baseline="]).take(BenchmarkSettings))
     elif "ddjax convergence" in text:
-        assert plan_study_runs(parse_command_line(study_fields(), line))
+        assert plan_study(parse_command_line(study_fields(), line), print)
     else:
         assert cells(line[1])

@@ -32,7 +32,6 @@ from ddjax import registry
 from ddjax.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.cli import new
 from ddjax.cli.advise import advice_fields
-from ddjax.cli.convergence import plan_study_runs
 from ddjax.cli.features import FeatureSettings
 from ddjax.cli.flags import included_files, parse_command_line
 from ddjax.cli.plots import PlotSettings
@@ -41,6 +40,7 @@ from ddjax.cli.report import ReportSettings
 from ddjax.settings.extensions import include_files
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.resolution import check_settings
+from ddjax.studies.running import plan_study
 from ddjax.studies.settings import study_fields
 
 WITH_STEPS = [page for page in MANUAL if any(steps(page))]
@@ -85,7 +85,7 @@ def check_command(command, arguments):
     elif command == "advise":
         parse_command_line(advice_fields(), line)
     elif command == "convergence":
-        assert plan_study_runs(parse_command_line(study_fields(), line))
+        assert plan_study(parse_command_line(study_fields(), line), print)
     elif command == "status":
         assert len(parse_command_line({}, line).arguments) == 1
     elif command == "new":

@@ -5,6 +5,7 @@ A run without a `revision` is from commit 9ea86058 or earlier. Commit ff833ea3 h
 """
 
 import dataclasses
+import functools
 import json
 import math
 import re
@@ -59,13 +60,18 @@ def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     config = dict(stored) if "format" in stored else _translate_config(stored, origin.defaults)
     if origin.format < FORMAT:
         config |= {"format": FORMAT, ORIGIN: origin._asdict()}
-    flags = Settings().values() | config["flags"]
+    flags = _list_default_flags() | config["flags"]
     return config | {"flags": flags | {"adapters": _bind_adapters(flags["adapters"])}}
+
+
+@functools.cache
+def _list_default_flags() -> dict[str, Any]:
+    return Settings().values()
 
 
 def _translate_config(stored: Mapping[str, Any], release: int) -> dict[str, Any]:
     config = {"revision": 0, "include": "", "picked": {}, **stored}
-    flags = Settings().values() | upgrade_flags(config["flags"])
+    flags = _list_default_flags() | upgrade_flags(config["flags"])
     if config["revision"] < 3:
         flags |= reset_replaced_settings(flags)
     data = config["data"] = _translate_metadata(stored, flags, release)
