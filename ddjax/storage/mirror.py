@@ -29,6 +29,9 @@ from ddjax.storage import layout
 from ddjax.storage.layout import MARKER, SUMMARY
 from ddjax.text.units import format_duration
 
+# Errors while the local copy is being deleted; `mkdir(exist_ok=True)` raises the second if a folder goes meanwhile.
+_VANISHED = FileNotFoundError, FileExistsError
+
 
 class _Folder:
     """A folder in a bucket and its local copy. Each method is one attempt at a transfer, and may be repeated.
@@ -86,7 +89,7 @@ class _Folder:
         except RemoteError as error:
             if not error.is_missing:
                 raise
-        except FileNotFoundError:  # the local copy is being deleted, which the caller notices
+        except _VANISHED:  # the caller notices that the file is missing
             pass
         else:
             self._synced[name], self._downloaded[name] = version, info
@@ -460,7 +463,7 @@ def _upload_empty_file(remote: Remote, name: str, scratch: Path) -> None:
         scratch.mkdir(mode=0o700, exist_ok=True)
         (scratch / ".empty").touch()
         remote.upload(name, scratch / ".empty")
-    except FileNotFoundError:
+    except _VANISHED:
         raise RemoteError("the local copy was deleted during an upload") from None
 
 

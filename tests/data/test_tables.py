@@ -191,7 +191,7 @@ def test_any_small_table_is_the_same_however_a_program_writes_it(tmp_path_factor
     ("change", "message"),
     [
         ({"day": [f"{i % 9 + 2:02}/01/2024" for i in range(60)]}, "'02/01/2024' on line 2, .* 2024-02-01"),
-        ({"size": range(60), "people": ["1,234"] * 60}, "'1,234' on line 2 and 59 more texts;.* write plain"),
+        ({"size": range(60), "people": ["1,234"] * 60}, r"'1,234' on line 2, which may be 1234 or 1\.234;"),
         ({"people": [f"{i}.5" if i else "5,5" for i in range(60)]}, "except '5,5' on line 2; use .* write plain"),
         ({"day": [f"2024-01-{i % 28 + 1}" if i else "2024-13-01" for i in range(60)]}, "dates, except '2024-13-01'"),
         ({"people": [f"Smith {i}" for i in range(60)]}, "'people' has 48 different texts.*_columns=people,"),

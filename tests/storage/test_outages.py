@@ -15,6 +15,7 @@ import threading
 import uuid
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import fsspec
 import pandas as pd
@@ -213,6 +214,17 @@ def test_a_signal_keeps_its_exit_code_while_the_bucket_hangs(bucket, monkeypatch
     finally:
         released.set()
     assert "cannot write to 'flaky://b/job" in capsys.readouterr().err
+
+
+def test_a_folder_that_vanishes_while_it_is_made_counts_as_a_lost_copy(bucket, monkeypatch):
+    fsspec.filesystem("flaky").pipe_file("/b/job/config.json", b"{}")
+    with mirror.open_mirror(URL, print) as copy, monkeypatch.context() as patch:
+        folder = Path(copy.local)
+        copy.attach(folder, "config.json", "nothing")
+        patch.setattr(Path, "mkdir", mock.Mock(side_effect=FileExistsError))
+        copy.fetch(folder, ["config.json"])
+        with pytest.raises(retries.TransientError, match="deleted from the local copy"):
+            copy.require(folder, ["config.json"])
 
 
 def test_a_failed_upload_is_repeated_without_a_further_checkpoint(bucket):

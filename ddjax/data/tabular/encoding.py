@@ -13,7 +13,7 @@ from ddjax.data.readers.formats import find_medium
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_string
-from ddjax.data.texts import Texts, fold_spellings, no_text, quote_text, read_numbers
+from ddjax.data.texts import Texts, fold_spellings, may_group_thousands, no_text, quote_text, read_numbers
 from ddjax.errors import InputError
 from ddjax.text.commands import quote
 from ddjax.text.phrases import format_count
@@ -228,6 +228,11 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
     if column.kind == "texts":
         return None
     if len(strange := np.flatnonzero(column.numbers.strange)):
+        text = table.texts(name)[strange[0]]
+        if not column.numbers.decimal and text.count(",") == 1 and may_group_thousands([text]):
+            meanings = f"{text.replace(',', '')} or {text.replace(',', '.')}"
+            reason = f"holds {_quote_cell(table, name, int(strange[0]))}, which may be {meanings}"
+            return _Fault(reason, "write numbers with decimal points, and without thousands separators")
         more = f" and {format_count(len(strange) - 1, 'more text')}" if len(strange) > 1 else ""
         reason = f"holds {column.kind}, except {_quote_cell(table, name, int(strange[0]))}{more}"
         return _Fault(reason, f"write plain {column.kind}, and leave missing ones empty")
