@@ -34,6 +34,7 @@ from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.backend_bases import FigureCanvasBase
+from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
@@ -50,6 +51,7 @@ __all__ = [
     "Axes",
     "Axis",
     "Figure",
+    "FigureCanvasAgg",
     "FigureCanvasBase",
     "Line2D",
     "LineCollection",

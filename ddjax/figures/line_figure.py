@@ -15,7 +15,7 @@ import numpy as np
 
 from ddjax.backend.muting import mute
 from ddjax.errors import InputError
-from ddjax.figures.figure_style import COLORS, Artist, Axes, Figure, Line2D, default_style, transforms
+from ddjax.figures.figure_style import COLORS, Artist, Axes, Figure, FigureCanvasAgg, Line2D, default_style, transforms
 from ddjax.figures.looks import Look
 from ddjax.figures.panels import Line, Panel
 from ddjax.figures.scales import (
@@ -354,8 +354,8 @@ def draw_panel(panel: Panel, width: str | float = "column") -> Drawing:
             metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
             Figure.savefig(fig, buffer, format="svg", dpi=72, metadata=metadata)
         points = [*_list_tooltips(panel, drawn[0], fig.bbox.height)]
-        fig.set_size_inches(*size)
-        fig.set_layout_engine("constrained")
+        FigureCanvasAgg(fig)  # keeps its renderer, so the layout and the PNG share the measured texts
+        fig.set(size_inches=size, dpi=300, layout_engine="constrained")
         _replace_legend(fig)
         fix_layout(fig)
         files = {"pdf": figure_bytes(fig, format="pdf", metadata={"CreationDate": None})}
