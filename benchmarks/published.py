@@ -176,15 +176,6 @@ def pfedme() -> None:
     report("pfedme", ["algorithm", "round"], rows)
 
 
-def fedlab() -> None:
-    """Train the uncompressed baseline of FedLab's table of compressors."""
-    settings = {"partition": "class_shares", "participation": 0.1, "local_epochs": 5, "batch_size": 0}
-    accuracy = train(seeds=1, **MLP, **settings, rounds=200, eval_every=10).accuracy_mean
-    late = accuracy.loc[150:190]
-    rows = [[200, 0.9314, f"{accuracy[200]:.4f}"], ["150 to 190", "", f"{late.min():.4f} to {late.max():.4f}"]]
-    report("fedlab", ["round"], rows)
-
-
 def mcmahan() -> None:
     """Count the rounds in which FedAvg reaches a test accuracy of 97 %."""
     target = 0.97 - 1e-7  # accuracies are rounded to float32
@@ -206,8 +197,7 @@ def mcmahan() -> None:
 
 
 EXPERIMENTS = {
-    function.__name__: function
-    for function in (relaysgd, counterexample, logistic_mnist, beer, pfedme, fedlab, mcmahan)
+    function.__name__: function for function in (relaysgd, counterexample, logistic_mnist, beer, pfedme, mcmahan)
 }
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Regenerate the tables of docs/results.md and docs/convergence.md; `pictures.py` draws their figures.
+"""Regenerate the tables of docs/results.md and docs/pretrained.md; `pictures.py` draws their figures.
 
     python benchmarks/results.py [RESULT …]
 
@@ -25,7 +25,6 @@ from students import (
     students_on_cnns,
     students_on_resnets,
 )
-from studies import convergence_studies
 from traffic import equal_traffic, proxy_traffic
 
 from ddjax.settings.titles import algorithm_title
@@ -35,9 +34,6 @@ def logits_against_dsgd() -> None:
     """Compare dual distillation with D-SGD and with 1-bit all-reduce."""
     problems = {
         "soft_decisions": "linear, Fashion-MNIST",
-        "soft_decisions_a9a": "linear, a9a",
-        "soft_decisions_clinc150": "linear, features of CLINC150",
-        "soft_decisions_cifar10": "linear, features of CIFAR-10",
         "soft_decisions_1024": "linear, Fashion-MNIST, 1,024 devices",
         "soft_decisions_mlp": "MLPs, Fashion-MNIST",
         "soft_decisions_speech": "MLPs, spoken digits",
@@ -83,7 +79,7 @@ RESULTS = {
         *(rivals, logits_against_dsgd, equal_traffic, proxy_traffic, few_bits),
         *(students_on_cnns, students_on_resnets),
         *(without_reference, without_tuning, different_encoders),
-        *(asynchronous_server, convergence_studies, consensus_rules),
+        *(asynchronous_server, consensus_rules),
         *(byzantine_devices, differential_privacy),
     )
 }

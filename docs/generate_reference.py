@@ -117,15 +117,15 @@ def support_page():
     """Return the table of the features that each algorithm supports."""
     return (
         "# Supported features\n\nA mark means that the [algorithm](../algorithms.md) accepts the feature when all "
-        "other settings have their defaults. The columns refer to several `--models`, `--compressor`, "
-        "`--participation`, `--message_loss`, `--byzantine`, `--mixing=median`, `--epsilon` and `--clock`. "
-        "`gradient_tracking` can compress its messages only with `--mixing=choco`.\n\n"
+        "other settings have their defaults. Algorithms with the same features share a row. The columns refer to "
+        "several `--models`, `--compressor`, `--participation`, `--message_loss`, `--byzantine`, `--mixing=median`, "
+        "`--epsilon` and `--clock`. `gradient_tracking` can compress its messages only with `--mixing=choco`.\n\n"
         f"{runpy.run_path(str(DOCS / 'support.py'))['support_table']()}\n"
     )
 
 
 def format_flag_file(name):
-    """Return the table row of a packaged flag file, from the comment with which it begins."""
+    """Return the command and the table row of a packaged flag file, from the comment with which it begins."""
     comment = re.match(r"(#.*\n)+", (PUBLISHED / f"{name}.flags").read_text("utf-8"))[0]
     text = " ".join(line.lstrip("# ") for line in comment.splitlines())
     command = re.search(r"\bddjax (sweep|convergence|benchmark|advise)\b", text)
@@ -133,17 +133,20 @@ def format_flag_file(name):
     first, _, rest = summary.partition(" ")
     is_variant = first in bundled_flag_files()
     summary = f"A variant of `{first}` {rest}" if is_variant else summary[0].upper() + summary[1:]
-    return f"| `{name}` | `{command[1] if command else 'train'}` | {escape_markdown(summary)} |\n"
+    return command[1] if command else "train", f"| `{name}` | {escape_markdown(summary)} |\n"
 
 
 def flag_files_page():
-    """Return the table of the packaged flag files."""
+    """Return a table of the packaged flag files for each command."""
+    tables = {}
+    for command, row in map(format_flag_file, bundled_flag_files()):
+        tables.setdefault(command, [f"\n## ddjax {command}\n\n| flag file | experiment |\n|---|---|\n"]).append(row)
     return (
         "# Packaged flag files\n\nddjax comes with the following "
         "[flag files](../experiments.md#flag-files-and-absl-scripts). Run one by its name, as in "
         "`ddjax sweep --flagfile=scaling_quick`. The files are in `ddjax/cli/published/`, and their comments say which "
-        "data they need, and how they differ from a paper.\n\n| flag file | command | experiment |\n|---|---|---|\n"
-        + "".join(map(format_flag_file, bundled_flag_files()))
+        "data they need, and how they differ from a paper.\n"
+        + "".join(line for command in COMMANDS for line in tables.get(command, ()))
     )
 
 

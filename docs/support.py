@@ -70,14 +70,18 @@ def is_supported(algorithm, changes):
     return True
 
 
-def support_row(algorithm):
-    """Return the line of the table for one algorithm."""
+def format_marks(algorithm):
+    """Return the cells of the table that mark the features of an algorithm."""
     check_run(algorithm, {})  # otherwise, a row without marks would say nothing
     marks = ["✓" if is_supported(algorithm, changes) else "" for changes in COLUMNS.values()]
-    return " ".join(f"| `{algorithm}` | {' | '.join(marks)} |".split())
+    return " ".join(f"| {' | '.join(marks)} |".split())
 
 
 def support_table():
-    """Return the table in Markdown."""
+    """Return the table in Markdown, with the algorithms that support the most features first."""
+    groups = {}
+    for algorithm in sorted(ALGORITHMS.own):
+        groups.setdefault(format_marks(algorithm), []).append(f"`{algorithm}`")
+    rows = [f"| {', '.join(groups[marks])} {marks}" for marks in sorted(groups, key=lambda marks: -marks.count("✓"))]
     header = [f"| `--algorithm` | {' | '.join(COLUMNS)} |", "|---|" + ":-:|" * len(COLUMNS)]
-    return "\n".join([*header, *map(support_row, sorted(ALGORITHMS.own))])
+    return "\n".join([*header, *rows])

@@ -64,6 +64,7 @@ def draw_reference_size() -> Any:
     results = sweep(
         "reference",
         reference_size=[64, 512, 4096],
+        reference_batch_size=64,  # the same traffic for all sizes
         consensus=rules,
         rounds=lengths,
         eval_every=lengths[1],

@@ -64,13 +64,15 @@ def test_the_reference_of_settings_has_every_keyword_with_its_default():
 
 def test_the_table_of_supported_features_has_every_algorithm():
     table = (ROOT / "docs/reference/support.md").read_text("utf-8")
-    assert re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE) == sorted(ALGORITHMS.own)
+    assert sorted(re.findall(r"`(\w+)`(?=,| \|)", table.partition("|---")[2])) == sorted(ALGORITHMS.own)
 
 
 @pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=8))
 def test_an_algorithm_supports_the_features_of_its_row(algorithm):
-    row = runpy.run_path(str(ROOT / "docs/support.py"))["support_row"](algorithm)
-    assert row in (ROOT / "docs/reference/support.md").read_text("utf-8").splitlines(), "run docs/generate_reference.py"
+    marks = runpy.run_path(str(ROOT / "docs/support.py"))["format_marks"](algorithm)
+    table = (ROOT / "docs/reference/support.md").read_text("utf-8").partition("|---")[2]
+    (row,) = [line for line in table.splitlines() if f"`{algorithm}`" in line]
+    assert row.endswith(f"` {marks}"), "run docs/generate_reference.py"
 
 
 @pytest.mark.parametrize(

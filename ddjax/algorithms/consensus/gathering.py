@@ -1,4 +1,7 @@
-"""The operations `net.gather` and `net.answer`: the single messages that reach each receiver, and their traffic."""
+"""The operations `net.gather` and `net.answer`: the single messages that reach each receiver, and their traffic.
+
+Traffic is counted as rows, masks and further bytes, because single bytes could overflow a round's 32-bit count.
+"""
 
 import dataclasses
 from typing import Literal

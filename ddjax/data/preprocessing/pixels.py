@@ -1,4 +1,7 @@
-"""Large sets of images, which stay bytes in memory, and are scaled one minibatch at a time."""
+"""Large sets of images, which stay bytes in memory, and are scaled one minibatch at a time.
+
+They are multiplied by the reciprocal of their scale. A division would round like the host, but cancel the gain.
+"""
 
 import math
 from typing import Any
