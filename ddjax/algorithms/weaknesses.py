@@ -10,7 +10,7 @@ from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.preferences import FEWEST_DRAWS
 from ddjax.learning.projection import is_linear_in_parameters
 from ddjax.mixing.average import weighted_average
-from ddjax.mixing.compression import COMPRESSORS, Compressor, round_to_bits
+from ddjax.mixing.compression import COMPRESSORS, Compressor, round_to_bits, waive_contraction
 from ddjax.mixing.layers import find_compressor, is_plain_mean
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 from ddjax.types import Mixer
@@ -24,7 +24,9 @@ def get_mixer(run: Any) -> Mixer:
 def _find_compressor(run: Any) -> Compressor | None:
     """Return the compressor of the run's predictions, which may be a part of a mixer that the user has passed."""
     spec = run.resolved.settings.compressor
-    return find_compressor(get_mixer(run)) or (COMPRESSORS.parse(spec).build() if spec else None)
+    if compressor := find_compressor(get_mixer(run)):
+        return waive_contraction(compressor)  # the algorithm has refused it already if it needs error feedback
+    return COMPRESSORS.parse(spec).build() if spec else None
 
 
 def count_local_steps(run: Any) -> tuple[int, int]:

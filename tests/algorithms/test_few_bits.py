@@ -48,6 +48,8 @@ def declare_rule(**attributes):
         ({"compressor": "bits:2"}, ""),
         ({"compressor": "bits:2", "models": "mlp"}, "bits:3"),
         ({"compressor": "bits:1", "consensus": "neighbors"}, ""),
+        ({"compressor": "bits:1", "algorithm": "server_distillation"}, ""),  # no error feedback, so no refusal
+        ({"compressor": "bits:1", "mixing": "tree"}, "bits:4, or bits:2 with --mixing=server"),
         ({"compressor": "bits:2", "algorithm": "augmented_distillation"}, "--distillation_weight=2"),
         ({"compressor": "sign", "algorithm": "server_distillation"}, "bits:1"),
         ({"compressor": "sign", "mixing": "choco"}, ""),
