@@ -1,8 +1,9 @@
 """Time each command and each Python function on a small and a large input, beside what a user would write instead.
 
-    python benchmarks/waits.py [WORD]
+    python benchmarks/waits.py [WORD …]
 
-WORD selects the waits whose names contain it. The result is a table in Markdown.
+WORDs select the waits whose names contain one of them. The result is a table in Markdown. `ddjax features` needs the
+extras `torch` and `hub`, and downloads a model.
 """
 
 import contextlib
@@ -33,6 +34,18 @@ PLOT_SCRIPT = """
 import pandas, matplotlib.pyplot as plt
 pandas.read_csv("sweep/results.csv").groupby(["round", "algorithm"]).accuracy_mean.mean().unstack().plot()
 plt.savefig("peer.png", dpi=300)
+"""
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+FEATURE_SCRIPT = f"""
+import numpy, pandas, torch, transformers
+tokenizer = transformers.AutoTokenizer.from_pretrained("{ENCODER}")
+model = transformers.AutoModel.from_pretrained("{ENCODER}").requires_grad_(False)
+texts, features = pandas.read_csv("few_texts.csv").text.tolist(), []
+for start in range(0, len(texts), 32):
+    batch = tokenizer(texts[start : start + 32], padding=True, return_tensors="pt")
+    mask = batch.attention_mask[..., None]
+    features.append((model(**batch).last_hidden_state * mask).sum(1) / mask.sum(1))
+numpy.save("peer.npy", torch.cat(features))
 """
 
 
@@ -82,7 +95,9 @@ def write_data(size: Size) -> None:
     dump_svmlight_file(np.where(x > 1, x, 0), y, "table.libsvm", zero_based=False)
     words = rng.zipf(1.3, (size.rows // 4, 20)) % 5000
     texts = [" ".join(f"w{word}" for word in row) for row in words]
-    pd.DataFrame({"text": texts, "label": y[: len(texts)]}).to_csv("texts.csv", index=False)
+    documents = pd.DataFrame({"text": texts, "label": y[: len(texts)]})
+    documents.to_csv("texts.csv", index=False)
+    documents[: size.files].to_csv("few_texts.csv", index=False)
     for number in range(size.files):
         for kind in "images", "audio":
             Path(kind, f"class{number % 4}").mkdir(parents=True, exist_ok=True)
@@ -129,6 +144,7 @@ def list_command_waits(size: Size) -> Iterator[Wait]:
     run_command(sweep)
     rounds = itertools.count(201)
     study = f"convergence --algorithm=dsgd --dataset=quadratic --devices={size.devices} --learning_rate=0.01"
+    advise = f"advise --dataset=table.npz {devices} --algorithm=dsgd --steps=100 --seeds=2"
     lines: dict[str, Callable[[], str]] = {
         "`ddjax train`": lambda: f"{train} --output_dir={next(folders)}",
         "`ddjax train --resume`": lambda: f"train --resume --output_dir=resumed --rounds={next(rounds)}",
@@ -137,6 +153,7 @@ def list_command_waits(size: Size) -> Iterator[Wait]:
         "`ddjax status`": lambda: "status sweep",
         "`ddjax report`": lambda: "report sweep",
         "`ddjax convergence`": lambda: f"{study} --rounds=200 --output_dir={next(folders)}",
+        "`ddjax advise`": lambda: f"{advise} --output_dir={next(folders)}",
         "`ddjax benchmark`": lambda: f"benchmark --work=dsgd {devices} --repeats=1",
         "`ddjax new`": lambda: f"new {next(folders)}",
     }
@@ -144,6 +161,13 @@ def list_command_waits(size: Size) -> Iterator[Wait]:
         yield Wait(name, lambda line=line: run_command(line()), "limit: imports", import_libraries)
     plots = "plots curves.png sweep --where=learning_rate=0.1"
     yield Wait("`ddjax plots`", lambda: run_command(plots), "a script", lambda: run_python("-c", PLOT_SCRIPT))
+    features = f"features {ENCODER} few_texts.csv --target_column=label"
+    yield Wait(
+        "`ddjax features`",
+        lambda: run_command(f"{features} --output={next(folders)}.npz"),
+        "a script",
+        lambda: run_python("-c", FEATURE_SCRIPT),
+    )
 
 
 def import_libraries() -> None:
@@ -215,7 +239,7 @@ def measure(wait: Wait) -> str:
     return f"{ours:.2g} ({theirs:.2g})"
 
 
-def main(word: str = "") -> None:
+def main(*words: str) -> None:
     """Print the table."""
     warnings.simplefilter("ignore")
     rows: dict[tuple[str, str], list[str]] = {}
@@ -223,7 +247,7 @@ def main(word: str = "") -> None:
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
             write_data(size)
             for wait in itertools.chain(list_reading_waits(), list_command_waits(size), list_function_waits(size)):
-                if word in wait.name:
+                if not words or any(word in wait.name for word in words):
                     rows.setdefault((wait.name, wait.description), []).append(cell := measure(wait))
                     print(f"{wait.name}, {size.rows:,} rows: {cell}", file=sys.stderr)
     print("| wait | small | large | in brackets |\n|---|---|---|---|")
