@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.host import available_host_memory
 from ddjax.backend.limits import MOST_RUNS, check_count
 from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error, warn_user
@@ -287,7 +288,7 @@ def _expand_grids(
     complete: Callable[..., Settings],
 ) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
     """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
-    tasks = Memo(limit=0)  # keeps the task of each dataset, but no data
+    datasets = Memo(available_host_memory() / 8)  # some defaults depend on the data
     fields = dict(LISTED.items())
     for name, axis in shared.items():  # so that no grid is blamed for a shared value
         for text in axis:
@@ -307,7 +308,7 @@ def _expand_grids(
                 texts = {name: text for part in (*point, {"seed": seeds[0]}) for name, text in part.items()}
                 values = _parse_point(texts, fields, claimed - grid.lists.keys())
                 written = Settings(**common, **values)
-                with share_results(tasks):
+                with share_results(datasets):
                     settings = complete(written, values, values)
                 if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
                     settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})

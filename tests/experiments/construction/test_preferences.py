@@ -2,9 +2,11 @@
 
 import dataclasses
 import json
+from unittest import mock
 
 import numpy as np
 import pytest
+from testlib.commands import cells
 
 import ddjax
 from ddjax.data import sharing
@@ -66,6 +68,14 @@ def test_a_copy_of_settings_keeps_every_value():
     settings = Settings(algorithm="fedprox", models="linear", devices=4)
     assert build(settings).settings.local_steps == 5
     assert build(dataclasses.replace(settings, local_steps=1)).settings.local_steps == 1
+
+
+def test_planning_reads_a_file_once_for_all_numbers_of_devices(tmp_path):
+    x, y = np.random.default_rng(0).normal(size=(500, 3)), np.arange(500) % 2
+    np.savez(tmp_path / "data.npz", x_train=x[:400], y_train=y[:400], x_test=x[400:], y_test=y[400:])
+    with mock.patch.object(sharing, "read_dataset", wraps=sharing.read_dataset) as reading:
+        runs = cells(f"--dataset={tmp_path / 'data.npz'}", "--devices=4,8,16", "--seeds=2")
+    assert (len(runs), reading.call_count) == (6, 1)
 
 
 def test_a_run_reads_its_data_once_and_keeps_its_batch_when_it_is_extended(tmp_path, monkeypatch, capsys):
