@@ -19,7 +19,7 @@ from ddjax.reports.notes import describe_end, describe_hidden_causes
 from ddjax.reports.quantities import describe_column, name_column
 from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
-from ddjax.reports.targets import LACKS_EVALUATIONS, find_relapses, lacks_evaluations
+from ddjax.reports.targets import LACKS_EVALUATIONS, bound_cost_to_target, find_relapses, lacks_evaluations
 from ddjax.reports.variables import find_variable, split_model_column
 from ddjax.settings.conditions import ABSENT, PRIVACY, is_immune, is_in_force
 from ddjax.settings.grids import LABEL
@@ -181,6 +181,8 @@ def compare_runs(
     runs["silent"] = is_traffic & (curves.cells["megabytes"] == 0)
     relapses = find_relapses(sweep, target) if target else pd.DataFrame(columns=["fell", "ended"], dtype=bool)
     runs = runs.join(relapses.reindex(runs.index, fill_value=False))
+    bounds = bound_cost_to_target(sweep, measured.column, target) if target else None
+    runs["at_best"] = runs["value"] if bounds is None else bounds["least"]
     row_names, column_names = _choose_axes(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
     )
@@ -191,7 +193,7 @@ def compare_runs(
         groups = dict(list(members.groupby("row", sort=False)))
         lacking |= {(row, column) for row, group in groups.items() if group["lacking"].any()}
         rivals = {row: group for row, group in groups.items() if not group[["lacking", "silent"]].any(axis=None)}
-        scores = {row: measured.sign * group.set_index("seed")["value"] for row, group in rivals.items()}
+        scores = {row: measured.sign * group.set_index("seed")[["value", "at_best"]] for row, group in rivals.items()}
         best = _find_best(scores) if measured.sign else None
         for row, group in groups.items():
             is_best = row == best and not group["ended"].any()
@@ -207,6 +209,8 @@ def compare_runs(
         marks.append("Rows that send nothing are not ranked.")
     if missed:
         marks.append("A dash means that some run missed the target.")
+    if bounds is not None and bounds["is_first"].any():
+        marks.append("Some runs met the target at their first evaluation, so their costs may be far lower.")
     if any(text.endswith("‡") for text in texts.values()):
         marks.append("‡ Some run fell below the target again.")
     if lacking:
@@ -293,7 +297,7 @@ def _measure_cost(sweep: ResultTable, column: str, name: str, target: float | No
         return _Metric(column, totals, f"{name} of the whole run" if is_whole else f"{name} up to {end}", "", -1)
     if lacks_evaluations(sweep):
         raise InputError(f"{LACKS_EVALUATIONS.lower()}; give all rows of each run")
-    first = rows[rows["accuracy"] >= target].groupby("cell")[column].first()
+    first = bound_cost_to_target(sweep, column, target)["most"]
     when = f"until the {sweep.measured} first reaches {100 * target:g} %"
     return _Metric(column, first.reindex(totals.index), name, when if is_whole else f"{when}, up to {end}", -1, target)
 
@@ -433,13 +437,17 @@ def _split_by_setting(runs: pd.DataFrame, name: str, specs: Mapping[str, str]) -
     return {value: runs[members[value]] for value in values}
 
 
-def _find_best(scores: dict[Any, pd.Series]) -> Any:
-    """Return the row whose scores, by seed, exceed those of each other row in a paired t-test; `None` if none does."""
-    complete = {row: values for row, values in scores.items() if values.notna().all()}
+def _find_best(scores: dict[Any, pd.DataFrame]) -> Any:
+    """Return the row whose scores, by seed, exceed those of each other row in a paired t-test; `None` if none does.
+
+    The `value` of that row is compared with the score that each other row may have had `at_best`.
+    """
+    complete = {row: table["value"] for row, table in scores.items() if table["value"].notna().all()}
     if len(scores) < 2 or not complete:
         return None
     best = max(complete, key=lambda row: complete[row].mean())
-    for row, values in scores.items():
+    for row, table in scores.items():
+        values = table["at_best"]
         differences = (complete[best] - values).dropna().to_numpy()
         if row != best and values.notna().any() and not np.greater(*confidence_interval(differences)):
             return None

@@ -115,6 +115,17 @@ def test_a_name_gives_no_direction_and_no_unit(name):
     np.testing.assert_allclose(numbers["mean"], np.array([0.5, 0.7]) + 5 / 2100)
 
 
+@pytest.mark.parametrize("metric", ["rounds", "bytes"])
+def test_a_cost_is_best_only_if_it_beats_what_a_rival_needed_between_evaluations(metric):
+    # D-SGD has reached 0.55 by round 20, and gossip needs at least 21 rounds.
+    numbers = ddjax.report([sweep(0.9), sweep(0.6, "gossip")]).table(metric=metric, target=0.55, numbers=True)
+    assert numbers["best"].tolist() == [True, False]
+    # Both reach 0.2 by round 10. CHOCO sends a tenth per round, but D-SGD may have needed only one round.
+    table = pd.concat([sweep(0.9), sweep(0.9, "choco")])
+    assert not ddjax.report(table).table(metric=metric, target=0.2, numbers=True)["best"].any()
+    assert "at their first evaluation" in ddjax.report(table).table(metric=metric, target=0.2).attrs["caption"]
+
+
 def test_centralized_training_is_not_ranked_by_traffic():
     report = ddjax.report([sweep(0.8, name) for name in ("centralized", "dsgd", "choco")])
     for options in ({"metric": "bytes", "target": 0.5}, {"metric": "bytes_sent_total"}):
