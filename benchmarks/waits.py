@@ -158,7 +158,7 @@ def list_command_waits(size: Size) -> Iterator[Wait]:
         "`ddjax new`": lambda: f"new {next(folders)}",
     }
     for name, line in lines.items():
-        yield Wait(name, lambda line=line: run_command(line()), "limit: imports", import_libraries)
+        yield Wait(name, lambda line=line: run_command(line()), "imports", import_libraries)
     plots = "plots curves.png sweep --where=learning_rate=0.1"
     yield Wait("`ddjax plots`", lambda: run_command(plots), "a script", lambda: run_python("-c", PLOT_SCRIPT))
     features = f"features {ENCODER} few_texts.csv --target_column=label"
@@ -201,7 +201,7 @@ def list_function_waits(size: Size) -> Iterator[Wait]:
     def sweep() -> None:
         ddjax.sweep(**settings, algorithm="dsgd", verbose=False)
 
-    limit = "limit: the jitted `make_run_function`"
+    limit = "the jitted `make_run_function`"
     yield Wait("a further `train`", lambda: train("dsgd"), limit, run_rounds)
     yield Wait("`train` of a protocol", lambda: train(gossip_sgd), limit, run_rounds)
     yield Wait("`sweep` of one run", sweep, limit, run_rounds)

@@ -117,8 +117,8 @@ def support_page():
     """Return the table of the features that each algorithm supports."""
     return (
         "# Supported features\n\nA mark means that the [algorithm](../algorithms.md) accepts the feature when all "
-        "other settings have their defaults. Algorithms with the same features share a row. The columns refer to "
-        "several `--models`, `--compressor`, `--participation`, `--message_loss`, `--byzantine`, `--mixing=median`, "
+        "other settings have their defaults. Algorithms with the same features share a row. The columns test "
+        "mixed `--models`, `--compressor`, `--participation`, `--message_loss`, `--byzantine`, `--mixing=median`, "
         "`--epsilon` and `--clock`. `gradient_tracking` can compress its messages only with `--mixing=choco`.\n\n"
         f"{runpy.run_path(str(DOCS / 'support.py'))['support_table']()}\n"
     )

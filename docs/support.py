@@ -21,7 +21,7 @@ from ddjax.simulation.faults import with_faults
 
 COLUMNS = {
     "different architectures": {"models": "mlp_4:2+mlp_8_4:2"},
-    "compression": {"compressor": "uint8"},
+    "compression": {"compressor": "bits:8"},
     "partial participation": {"participation": 0.5},
     "lost messages": {"message_loss": 0.1},
     "attacks": {"byzantine": "flip:0.25"},

@@ -303,7 +303,8 @@ def data_lines(experiment: Experiment) -> list[str]:
         else f"reference  none; disagreement is measured on the {examples['evaluated_on']} inputs"
     )
     if examples["reference"] and not experiment.simulation.reference_bytes:
-        lines[-1] = f"reference  from {reference['source']}{extent}; it is not sent to the devices"
+        algorithm = experiment.settings.algorithm  # a sweep prints these lines for only one of its algorithms
+        lines[-1] = f"reference  from {reference['source']}{extent}; {algorithm} does not send it to the devices"
     if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
         lines[-1] += f"; disagreement is measured on {sample} of its examples"
     settings = experiment.settings

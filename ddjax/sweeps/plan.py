@@ -430,10 +430,10 @@ def describe_formulas(runs: Sequence[SweepRun]) -> list[str]:
 def _expand_seeds(listed: list[str], count: int) -> list[str]:
     if count == 1:
         return listed
-    if len(listed) > 1 or not listed[0].isdecimal() or count < 1:
-        raise InputError(
-            f"--seeds takes a positive number, and --seed then takes only the first seed, got {count} and {listed}"
-        )
+    if len(listed) > 1:
+        raise InputError("give --seeds or a list in --seed, not both")
+    if not listed[0].isdecimal() or count < 1:
+        raise InputError(f"--seeds takes a positive number, and --seed the first seed, got {count} and {listed[0]!r}")
     check_count(count, MOST_RUNS, "seeds", "lower --seeds")
     return [str(int(listed[0]) + number) for number in range(count)]
 
@@ -585,7 +585,7 @@ def _parse_exclusion(text: str, formulas: Collection[str]) -> dict[str, Any]:
     for part in split_formulas(text):
         name, equals, value = part.partition("=")
         if not equals:
-            raise InputError(f"--exclude={text}: {part!r} is not FLAG=VALUE")
+            raise InputError(f"--exclude={text}: {part!r} is not FLAG=VALUE; repeat --exclude for further values")
         name = stored_name(name)
         if name not in LISTED:
             raise unknown_name_error("flag to exclude by", name, LISTED)

@@ -182,7 +182,7 @@ def test_cells_that_differ_in_numbers_and_seeds_alone_are_one_program():
         (["--zip=seed,batchsize"], "list to zip"),
         (["--rounds=1,2", "--models=linear,mlp", "--zip=rounds,models", "--zip=models,rounds"], "zipped twice"),
         (["--seeds=0"], "--seeds takes a positive number"),
-        (["--seeds=2", "--seed=1,2"], "--seeds takes a positive number"),
+        (["--seeds=2", "--seed=1,2"], "--seeds or a list in --seed, not both"),
         (["--shard=2/2"], "shard must be i/n"),
         (["--shard=1"], "shard must be i/n"),
         (["--learning_rate=0.1,-1"], "run learning_rate=-1.0: learning_rate must be at least 0"),
