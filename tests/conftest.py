@@ -191,8 +191,8 @@ def _without_last_programs(monkeypatch):
 @pytest.fixture(autouse=True)
 def _unhurried(monkeypatch):
     """However slow the machine is, a run or sweep adds no lines on its progress to those that tests expect."""
-    monkeypatch.setattr("ddjax.cli.progress._SAY_EVERY", math.inf)
-    monkeypatch.setattr("ddjax.cli.sweep_progress._SAY_EVERY", math.inf)
+    monkeypatch.setattr("ddjax.terminal.progress._SAY_EVERY", math.inf)
+    monkeypatch.setattr("ddjax.terminal.sweep_progress._SAY_EVERY", math.inf)
 
 
 @pytest.fixture(autouse=True)

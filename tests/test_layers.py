@@ -32,10 +32,11 @@ LAYERS = (
     ("sweeps",),
     ("studies",),
     ("reports", "benchmarks"),
-    ("cli",),
-    ("__main__", "api"),
+    ("terminal",),
+    ("cli", "api"),
+    ("__main__",),
 )
-SILENT = {name for layer in LAYERS[8:-2] for name in layer}
+SILENT = {name for layer in LAYERS[8:-3] for name in layer}
 # Pronouns, participles and the like do not say what a variable holds.
 VAGUE = re.compile(
     "found|each|own|there|told|some|whole|known|asked|given|kept|one|wanted|here|now|this|that|these|those|said|meant|"
@@ -93,6 +94,11 @@ def test_each_layer_imports_only_from_those_before_it():
     assert violations == []
 
 
+def test_the_python_functions_do_not_import_the_commands():
+    for path in (PACKAGE / "api").glob("*.py"):
+        assert not any(module.startswith("ddjax.cli") for module in imports(path)), path
+
+
 def test_only_the_code_that_opens_folders_knows_earlier_releases():
     readers = {"figures", "migration", "reports", "storage", "studies", "sweeps", "trained"}
     for path in files():
@@ -118,7 +124,7 @@ def test_absl_is_imported_only_to_parse_and_to_compare_flags():
 def test_experiments_neither_print_nor_know_the_commands():
     for path in files():
         if path.relative_to(PACKAGE).parts[0] in SILENT:
-            assert not any(module.startswith(("ddjax.cli", "tqdm")) for module in imports(path)), path
+            assert not any(module.startswith("tqdm") for module in imports(path)), path
             assert "print" not in {getattr(node, "id", "") for node in ast.walk(ast.parse(path.read_text("utf-8")))}, (
                 path
             )

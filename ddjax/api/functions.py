@@ -16,10 +16,6 @@ from ddjax.api.sweep_callbacks import SweepCallbacks
 from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
-from ddjax.cli import signals
-from ddjax.cli.progress import ProgressBar, WaitDisplay
-from ddjax.cli.streams import write_encodable
-from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError, TrainingInterrupted, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
 from ddjax.experiments.runner import Callback, MetricsLogger
@@ -30,6 +26,10 @@ from ddjax.settings.request import GivenSettings, read_with_presets
 from ddjax.settings.settings import Settings
 from ddjax.sweeps import plan
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
+from ddjax.terminal import signals
+from ddjax.terminal.progress import ProgressBar, WaitDisplay
+from ddjax.terminal.streams import write_encodable
+from ddjax.terminal.sweep_progress import Display
 from ddjax.trained.run import RunCollector, TrainedRun
 from ddjax.training.last_programs import LastPrograms
 from ddjax.training.single_run import PHASES, Caller, run_training

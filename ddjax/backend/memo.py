@@ -18,7 +18,7 @@ T = TypeVar("T")
 _ENTRIES = 256  # results that are kept at most, because they also hold objects whose size is unknown
 
 
-class Identity:
+class ObjectKey:
     """Part of a key that matches only the same object, which it keeps alive."""
 
     def __init__(self, value: Any):
@@ -27,8 +27,8 @@ class Identity:
     def __hash__(self) -> int:
         return id(self.value)
 
-    def __eq__(self, identity: object) -> bool:
-        return isinstance(identity, Identity) and identity.value is self.value
+    def __eq__(self, key: object) -> bool:
+        return isinstance(key, ObjectKey) and key.value is self.value
 
 
 class Memo:
@@ -51,7 +51,7 @@ class Memo:
                 self._entries.move_to_end(key)
                 return self._entries[key][0]
         value = compute()
-        held = [part.value for part in jax.tree.leaves(key) if isinstance(part, Identity)]
+        held = [part.value for part in jax.tree.leaves(key) if isinstance(part, ObjectKey)]
         arrays = {id(leaf): leaf for leaf in jax.tree.leaves((value, held)) if isinstance(leaf, np.ndarray | jax.Array)}
         size = sum(array.nbytes for array in arrays.values())
         with self._lock:

@@ -10,7 +10,7 @@ from pathlib import Path
 _LIMIT = Path("/proc/sys/vm/max_map_count")
 _MAPS = Path("/proc/self/maps")
 _BLOCK = 2**15  # bytes
-_FEW = 250  # which the smallest run needs
+_FEWEST_MAPS = 250  # the smallest run needs this many memory maps
 SHORTAGE = "this process has too few memory maps left; lower --host_devices, or have vm.max_map_count raised"
 
 
@@ -26,4 +26,4 @@ def count_spare_maps() -> float:
 
 def is_shortage(error: BaseException) -> bool:
     """Return whether XLA or Python could not allocate something while hardly any maps were left."""
-    return isinstance(error, RuntimeError | MemoryError | OSError) and count_spare_maps() < _FEW
+    return isinstance(error, RuntimeError | MemoryError | OSError) and count_spare_maps() < _FEWEST_MAPS

@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 
 from ddjax.backend import sharding
 from ddjax.backend.exchange import take_rows
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.sharding import AXIS
 from ddjax.backend.unstable import is_tracer
 from ddjax.stacked import tree_shapes
@@ -139,7 +139,7 @@ def _read_rows(x: Any) -> np.ndarray:
     """Return examples on the host; `LazyRows` are preprocessed here, and once for all algorithms of a sweep."""
     if isinstance(x, np.ndarray | jax.Array) or math.prod(x.shape) > _SHARED_NUMBERS:
         return np.asarray(x)
-    return compute_once((_read_rows, Identity(x)), lambda: np.asarray(x))
+    return compute_once((_read_rows, ObjectKey(x)), lambda: np.asarray(x))
 
 
 def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.backend.eager import abstract_key
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.inputs import DeviceGroup
@@ -50,7 +50,7 @@ class RoundTracer(NamedTuple):
         context: list[Any] = [__version__, jax.default_backend(), self.resolved.settings.precision]
         context += [shapes, sorted(self.values)]
         try:
-            fingerprint = compute_once((RoundTracer, Identity(self.blueprint), str(shapes)), self._trace_any_values)
+            fingerprint = compute_once((RoundTracer, ObjectKey(self.blueprint), str(shapes)), self._trace_any_values)
         except TypeError:  # as for `if` on a traced number
             fingerprint = fingerprint_function(partial(self._run, values=self.values), abstract_key(), self.shapes)
             context.append(self.values)

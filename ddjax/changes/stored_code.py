@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from ddjax.changes.code_changes import check_code, read_record
 from ddjax.changes.stored_traces import StoredTraces
-from ddjax.changes.trace_changes import TRACES, Record
+from ddjax.changes.trace_changes import TRACES, TraceRecord
 from ddjax.experiments.sweep_runs import SweepRun
 from ddjax.settings.fields import Deferred
 from ddjax.settings.objects import Code, list_code, list_included_files
@@ -91,7 +91,7 @@ class StoredCode:
         runs: Sequence[SweepRun],
         read_work: Callable[[], StoredWork],
         since: str,
-        trace: Callable[[SweepRun], Record],
+        trace: Callable[[SweepRun], TraceRecord],
     ) -> list[str]:
         """Compare the objects with those of the stored work, and return warnings.
 
@@ -173,7 +173,7 @@ class StoredCode:
         return {"identities": records, **self.traces.to_json()} if records else {}
 
 
-def list_present_code(plan: Mapping[str, Any]) -> tuple[dict[str, str], list[Record]]:
+def list_present_code(plan: Mapping[str, Any]) -> tuple[dict[str, str], list[TraceRecord]]:
     """Return label → digest for the objects with which a sweep was last continued, and the records of their traces.
 
     All runs of the sweep have passed a comparison with these objects, whatever digests the runs have recorded.

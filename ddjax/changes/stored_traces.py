@@ -7,7 +7,7 @@ shapes with which an object is called.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from ddjax.changes.trace_changes import TRACES, Record, TraceComparison, compare_traces
+from ddjax.changes.trace_changes import TRACES, TraceComparison, TraceRecord, compare_traces
 from ddjax.changes.traces import list_traced_uses
 from ddjax.experiments.sweep_runs import SweepRun
 from ddjax.settings.objects import list_code
@@ -17,16 +17,19 @@ class StoredTraces:
     """The records of `CodeTracer` in a sweep's folder, and those that this process has made, by the name of a run."""
 
     def __init__(self, plan: Mapping[str, Any]):
-        self._stored: Mapping[str, Record] = plan.get(TRACES, {})
-        self._present: dict[str, Record] = {}
+        self._stored: Mapping[str, TraceRecord] = plan.get(TRACES, {})
+        self._present: dict[str, TraceRecord] = {}
 
-    def add(self, name: str, record: Record) -> None:
+    def add(self, name: str, record: TraceRecord) -> None:
         """Take note of today's record for a run."""
         if record:
             self._present[name] = record
 
     def retrace(
-        self, runs: Sequence[SweepRun], configs: Mapping[str, Mapping[str, Any]], trace: Callable[[SweepRun], Record]
+        self,
+        runs: Sequence[SweepRun],
+        configs: Mapping[str, Mapping[str, Any]],
+        trace: Callable[[SweepRun], TraceRecord],
     ) -> None:
         """Trace the recorded runs again; the `configs` of finished runs supply the records that `sweep.json` lacks."""
         recorded = {name: config[TRACES] for name, config in configs.items() if TRACES in config}
@@ -77,11 +80,11 @@ class StoredTraces:
         return {TRACES: records} if records else {}
 
 
-def _list_sizes(record: Record) -> set[tuple[str, str]]:
+def _list_sizes(record: TraceRecord) -> set[tuple[str, str]]:
     return {(label, size) for label, sizes in record.get("sized", {}).items() for size in sizes}
 
 
-def _drop_repetitions(records: Mapping[str, Record]) -> dict[str, Record]:
+def _drop_repetitions(records: Mapping[str, TraceRecord]) -> dict[str, TraceRecord]:
     """Keep the first of the runs that have the same objects with the same digests, sizes and flags."""
     names: dict[str, str] = {}
     for name, record in records.items():

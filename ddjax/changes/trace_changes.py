@@ -12,7 +12,7 @@ from ddjax.settings.objects import list_code, list_included_files
 from ddjax.settings.settings import Settings
 
 TRACES = "traces"  # key of `config.json` and of `sweep.json`
-Record = Mapping[str, Any]
+TraceRecord = Mapping[str, Any]
 
 
 class TraceComparison(NamedTuple):
@@ -33,7 +33,7 @@ class TraceComparison(NamedTuple):
     round: str = ""
 
 
-def trace_or_warn(trace: Callable[[], Record], warn: Callable[[str], None]) -> Record:
+def trace_or_warn(trace: Callable[[], TraceRecord], warn: Callable[[str], None]) -> TraceRecord:
     """Call a function that builds and traces a stored run; finished work stays usable even if its data are gone."""
     try:
         return trace()
@@ -42,7 +42,7 @@ def trace_or_warn(trace: Callable[[], Record], warn: Callable[[str], None]) -> R
         return {}
 
 
-def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settings]) -> TraceComparison:
+def compare_traces(pairs: Iterable[tuple[TraceRecord, TraceRecord]], runs: Iterable[Settings]) -> TraceComparison:
     """Compare stored records with today's, for the objects of these `runs`; today's record of a run may be empty."""
     runs = [*runs]
     labels = {use.label for settings in runs for use in list_traced_uses(settings)}
@@ -75,7 +75,7 @@ def compare_traces(pairs: Iterable[tuple[Record, Record]], runs: Iterable[Settin
     return TraceComparison(equal, changed, unclear, flags, hash_text(rounds) if rounds else "")
 
 
-def _has_other_round(stored: Record, present: Record) -> bool:
+def _has_other_round(stored: TraceRecord, present: TraceRecord) -> bool:
     if "round" not in stored or "round" not in present or not _are_comparable(stored, present):
         return False
     old = stored["round"]
@@ -83,7 +83,7 @@ def _has_other_round(stored: Record, present: Record) -> bool:
     return old["context"] == new["context"] and not Fingerprint(*new["fingerprint"]).matches(old["fingerprint"])
 
 
-def match_traces(name: str, first: Iterable[Record], second: Iterable[Record]) -> bool | None:
+def match_traces(name: str, first: Iterable[TraceRecord], second: Iterable[TraceRecord]) -> bool | None:
     """Return whether the object with this name computes the same in two folders; `None` if that is unknown."""
     matches = []
     for a, b in itertools.product(first, second):
@@ -94,20 +94,20 @@ def match_traces(name: str, first: Iterable[Record], second: Iterable[Record]) -
     return any(matches) if matches else None
 
 
-def _pair_fingerprints(label: str, first: Record, second: Record) -> list[tuple[Fingerprint, Fingerprint]]:
+def _pair_fingerprints(label: str, first: TraceRecord, second: TraceRecord) -> list[tuple[Fingerprint, Fingerprint]]:
     """Pair the fingerprints of an object for the fixed size, and for each real size that both records have."""
     a, b = ({"": record["objects"][label], **record.get("sized", {}).get(label, {})} for record in (first, second))
     return [(Fingerprint(*a[size]), Fingerprint(*b[size])) for size in a if size in b]
 
 
-def _is_conclusive(label: str, first: Record, second: Record) -> bool:
+def _is_conclusive(label: str, first: TraceRecord, second: TraceRecord) -> bool:
     """Return whether equal fingerprints mean equal results; ddjax 0.6 recorded none for the size of a test set."""
     pairs = _pair_fingerprints(label, first, second)
     needs_size = any(label in record.get("set_metrics", ()) for record in (first, second))
     return all(fingerprint.is_complete for fingerprint, _ in pairs) and (len(pairs) > 1 or not needs_size)
 
 
-def _are_comparable(first: Record, second: Record) -> bool:
+def _are_comparable(first: TraceRecord, second: TraceRecord) -> bool:
     """Return whether the same code would have the same fingerprints in both records."""
     packages = first["versions"].keys() & second["versions"].keys()
     is_upgraded = any(first["versions"][package] != second["versions"][package] for package in packages)

@@ -19,7 +19,7 @@ import numpy as np
 from flax import nnx
 
 from ddjax.backend.eager import abstract_key, mute_debugging
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.strategies import tracing_for
 from ddjax.changes.round_traces import RoundTracer
@@ -279,7 +279,7 @@ class CodeTracer:
         for label in sorted(objects.keys() - traced):
             with torch_state():
                 find = functools.partial(find_read_flags, objects[label])
-                read_flags[label] = compute_once((find_read_flags, Identity(objects[label])), find)
+                read_flags[label] = compute_once((find_read_flags, ObjectKey(objects[label])), find)
         return read_flags
 
     def _find_score(self, use: Use) -> Score:

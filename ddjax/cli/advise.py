@@ -18,7 +18,6 @@ import jax
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
 from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.learning import TASKS
@@ -40,6 +39,7 @@ from ddjax.sweeps.recommendation import (
     flag_lines,
     rank_answers,
 )
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation, message_prefix, quote
 from ddjax.text.units import format_number
 

@@ -70,10 +70,10 @@ from ddjax.benchmarks.settings import (
     parse_targets,
 )
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.settings.settings import Settings
 from ddjax.storage.files import write_atomically
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 
 

@@ -20,7 +20,6 @@ from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli import sweep
 from ddjax.cli.console import tolerate_figure_errors
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.reports import study_page as page
 from ddjax.reports.study import Study
@@ -29,6 +28,7 @@ from ddjax.storage.files import FolderLock
 from ddjax.studies import running
 from ddjax.studies.settings import StudySettings, study_fields
 from ddjax.sweeps.context import open_sweep
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation, message_prefix
 
 

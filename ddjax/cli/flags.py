@@ -10,7 +10,6 @@ from typing import Any
 import jax
 from absl import flags
 
-from ddjax.cli import signals, streams
 from ddjax.cli.help_texts import full_help, help_on, main_help
 from ddjax.errors import DivergedError, InputError, explain_long_path
 from ddjax.registry import describe_overridden
@@ -23,6 +22,7 @@ from ddjax.settings.parameters import describe_undeclared_argument
 from ddjax.settings.parameters import setting_fields as fields_of
 from ddjax.settings.request import GivenSettings, read_with_presets
 from ddjax.settings.settings import Settings
+from ddjax.terminal import signals, streams
 from ddjax.text.commands import command_invocation, quote
 
 CommandLine = GivenSettings

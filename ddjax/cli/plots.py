@@ -21,7 +21,6 @@ from pathlib import Path
 
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.figures.run_figures import (
     find_figure_format,
@@ -37,6 +36,7 @@ from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.mirror import download_folder
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 
 _OF_ONE_RUN = {

@@ -14,11 +14,11 @@ import numpy as np
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
 from ddjax.storage.files import atomic_output_path, escape_formula
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation, message_prefix
 from ddjax.trained.run import TrainedRun
 

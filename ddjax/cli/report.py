@@ -21,12 +21,12 @@ from pathlib import Path
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.reports.writing import write_report
 from ddjax.settings.fields import setting, stored_name
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.settings import Settings
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 
 _report = partial(setting, section="Report")

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, one_line, run_with_flags
-from ddjax.cli.progress import WaitDisplay
 from ddjax.errors import InputError
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.status import STATES, RunStatus, SweepStatus, read_status
+from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 from ddjax.text.phrases import format_count
 

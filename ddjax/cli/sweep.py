@@ -20,10 +20,7 @@ import pandas as pd
 from tqdm import tqdm
 
 from ddjax.backend.waits import observe_waits
-from ddjax.cli import signals
 from ddjax.cli.flags import CommandLine, run_with_flags
-from ddjax.cli.progress import WaitDisplay
-from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
 from ddjax.reports.comparison import ABOUT_BOLD, compare_runs
 from ddjax.reports.curves import find_curves
@@ -33,6 +30,9 @@ from ddjax.sweeps import course, plan
 from ddjax.sweeps.context import Context, open_sweep
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.sweeps.stored_plan import read_plan
+from ddjax.terminal import signals
+from ddjax.terminal.progress import WaitDisplay
+from ddjax.terminal.sweep_progress import Display
 from ddjax.text.commands import command_invocation, current_command_line, message_prefix, quote
 from ddjax.text.phrases import format_count
 from ddjax.training.stopwatch import process_age

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend.memo import Identity
+from ddjax.backend.memo import ObjectKey
 from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.errors import InputError
 from ddjax.learning import losses
@@ -90,7 +90,7 @@ class Score(NamedTuple):
       position_mask: layout of the packed inputs, and the name of the one that is 0 where the values do not count.
     """
 
-    function: Identity
+    function: ObjectKey
     targets: Packing | None
     is_numpy: bool = False
     is_joint: bool = False

@@ -20,7 +20,7 @@ from flax import nnx
 from ddjax.backend import sharding
 from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.backend.eager import is_eager
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.strategies import is_tracing_for
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
@@ -360,7 +360,7 @@ def select_logits(outputs: PyTree) -> PyTree:
 def make_pure_model(build: Callable[[nnx.Rngs], nnx.Module], classifies: bool) -> PureModel:
     """Return `PureModel(build, classifies)`; a run needs it many times, so that of a user's JAX model is made once."""
     if not (isinstance(build, Constructor) and build.behavior):
-        return compute_once((PureModel, Identity(build), classifies), lambda: PureModel(build, classifies))
+        return compute_once((PureModel, ObjectKey(build), classifies), lambda: PureModel(build, classifies))
     key = classifies, working_dtype()
     if key not in build.pure_models:
         build.pure_models[key] = PureModel(build, classifies)

@@ -18,7 +18,7 @@ from ddjax.types import PyTree
 WORD = np.dtype(np.uint32)
 
 
-class Field(NamedTuple):
+class PackedArray(NamedTuple):
     """One array of an example.
 
     Attributes:
@@ -44,7 +44,7 @@ class Field(NamedTuple):
 class Packing(NamedTuple):
     """Layout of the arrays of an example within its row."""
 
-    fields: tuple[Field, ...]
+    fields: tuple[PackedArray, ...]
 
     @classmethod
     def from_examples(cls, examples: np.ndarray) -> "Packing":
@@ -52,13 +52,13 @@ class Packing(NamedTuple):
         fields = []
         for path, array in _list_arrays(examples):
             dtype = jax.dtypes.canonicalize_dtype(array.dtype)
-            fields.append(Field(path, array.shape[1:], np.dtype(dtype).name))
+            fields.append(PackedArray(path, array.shape[1:], np.dtype(dtype).name))
         return cls(tuple(fields))
 
     @classmethod
     def from_json(cls, records: Sequence[Mapping[str, Any]]) -> "Packing":
         """Invert `to_json`."""
-        return cls(tuple(Field(tuple(item["path"]), tuple(item["shape"]), item["dtype"]) for item in records))
+        return cls(tuple(PackedArray(tuple(item["path"]), tuple(item["shape"]), item["dtype"]) for item in records))
 
     def to_json(self) -> list[dict[str, Any]]:
         """Return the layout in the types that `config.json` holds."""

@@ -41,7 +41,7 @@ def draw_connected_members(choices: Choices, request: Request, must_cover: bool 
 
 
 def draw_members(choices: Choices, request: Request, must_cover: bool = False) -> list[nx.Graph]:
-    """Generate or read each graph, and make its nodes devices; `must_cover` is as in `number_snapshots`."""
+    """Generate or read each graph, and give its nodes device numbers; for `must_cover`, see `number_snapshots`."""
     members = {}
     snapshots = {}
     for turn, choice in enumerate(choices):

@@ -16,7 +16,7 @@ import scipy.sparse
 
 from ddjax.backend.exclusive import run_exclusively
 from ddjax.backend.limits import MOST_DEVICES, check_count, check_links
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.networks import spectrum
 from ddjax.networks.base_graph import base_graph
@@ -83,7 +83,7 @@ class Topology(NamedTuple):
         if self.network.loses_messages:
             return None
         compute = functools.partial(spectrum.spectral_gap, self.matrices, drawn=self.network.draws)
-        return compute_once((spectrum.spectral_gap, Identity(self.matrices)), compute)
+        return compute_once((spectrum.spectral_gap, ObjectKey(self.matrices)), compute)
 
     def largest_consensus_step_size(self) -> float:
         """Compute the largest stable consensus step size; see `spectrum.largest_consensus_step_size`."""

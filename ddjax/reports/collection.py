@@ -27,7 +27,7 @@ from ddjax.reports.page import MARK, Page, count_planned_runs, render_page
 from ddjax.reports.palettes import apply_palette
 from ddjax.reports.panels import (
     OF_DEVICES,
-    Request,
+    ReportOptions,
     add_report_call,
     build_panels,
     choose_leading_panels,
@@ -76,7 +76,7 @@ class Report:
                 "--target_accuracy is only for classification, but these sweeps are regression tasks; leave the flag "
                 "out"
             )
-        self._request = Request(x, [*target_accuracies], parse_where(where), check_spread(spread or "ci"))
+        self._request = ReportOptions(x, [*target_accuracies], parse_where(where), check_spread(spread or "ci"))
         self._table_spread = spread or "std"
         sweep = promote_to_settings(sweep, [x, *self._request.where])
         sweep = select_runs(sweep, self._request.where)

@@ -28,7 +28,7 @@ _SHARES = 41  # number of points of a curve over devices
 OF_DEVICES = "Single devices"
 
 
-class Request(NamedTuple):
+class ReportOptions(NamedTuple):
     """What the user has asked of a report.
 
     Attributes:
@@ -66,7 +66,9 @@ def has_different_devices(results: ResultTable) -> bool:
     return not np.allclose(results.cells["worst_device"], results.cells[results.metric], atol=0, equal_nan=True)
 
 
-def build_panels(results: ResultTable, curves: Curves, goals: list[float], request: Request) -> dict[str, list[Panel]]:
+def build_panels(
+    results: ResultTable, curves: Curves, goals: list[float], request: ReportOptions
+) -> dict[str, list[Panel]]:
     """Return heading → figures, for the figures of a report that have data; `goals` are its target accuracies."""
     slices = _slice_runs(results, curves)
     own_columns = [f"{name}_mean" for name in results.own_scores]
@@ -126,7 +128,7 @@ def _slice_runs(results: ResultTable, curves: Curves) -> list[_Slice]:
     return slices or [_Slice(runs, "", "", {})]
 
 
-def _trace_final_measures(results: ResultTable, curves: Curves, request: Request) -> Iterator[Panel]:
+def _trace_final_measures(results: ResultTable, curves: Curves, request: ReportOptions) -> Iterator[Panel]:
     x = describe_setting_axis(curves)
     for name in report_measures(results.metric, own_scores=results.own_scores):
         if curves.cells[name].isna().all():
@@ -139,7 +141,7 @@ def _trace_final_measures(results: ResultTable, curves: Curves, request: Request
             yield add_report_call(panel, results, request)
 
 
-def _trace_target(results: ResultTable, curves: Curves, goal: float, request: Request) -> Panel:
+def _trace_target(results: ResultTable, curves: Curves, goal: float, request: ReportOptions) -> Panel:
     panel = trace_traffic_to_target(results, curves, goal, request.spread)
     panel = panel._replace(name=f"bytes_to_target_vs_{curves.x or 'curves'}-target={goal:g}")
     if not results.targets:
@@ -148,7 +150,7 @@ def _trace_target(results: ResultTable, curves: Curves, goal: float, request: Re
     return add_report_call(panel, results, request, target_accuracy=goal)
 
 
-def _trace_slice(results: ResultTable, curves: Curves, part: _Slice, x: str, y: str, request: Request) -> Panel:
+def _trace_slice(results: ResultTable, curves: Curves, part: _Slice, x: str, y: str, request: ReportOptions) -> Panel:
     axes = describe_column(results, x), describe_column(results, y)
     if results.evaluations[y].isna().all():
         return Panel("", ("", ""), [], "")
@@ -158,7 +160,7 @@ def _trace_slice(results: ResultTable, curves: Curves, part: _Slice, x: str, y: 
     return panel._replace(name=f"{y}_vs_{name}{part.suffix}", call=call)
 
 
-def _trace_devices(results: ResultTable, curves: Curves, part: _Slice, request: Request) -> Panel:
+def _trace_devices(results: ResultTable, curves: Curves, part: _Slice, request: ReportOptions) -> Panel:
     """Plot the devices' final scores from worst to best; runs that did not store these scores are left out."""
     runs = part.runs[(part.runs["status"] == "done") & part.runs.index.isin(results.folders)]
     score = describe_column(results, results.metric)
@@ -184,7 +186,7 @@ def _trace_devices(results: ResultTable, curves: Curves, part: _Slice, request: 
 
 
 def _format_plot_call(
-    results: ResultTable, curves: Curves, request: Request, x: str, y: str, where: Mapping[str, list[str]]
+    results: ResultTable, curves: Curves, request: ReportOptions, x: str, y: str, where: Mapping[str, list[str]]
 ) -> str:
     measure = report_measures(results.metric, own_scores=results.own_scores)[y]
     keywords: dict[str, Any] = {"x": FLAG_NAMES.get(x, x), "y": measure.column or HOST_TIME}
@@ -194,7 +196,7 @@ def _format_plot_call(
     return _format_call("plot", results, keywords)
 
 
-def add_report_call(panel: Panel, results: ResultTable, request: Request, **keywords: Any) -> Panel:
+def add_report_call(panel: Panel, results: ResultTable, request: ReportOptions, **keywords: Any) -> Panel:
     """Give a figure that only a report draws its call; one without curves exists only in a saved report."""
     keywords |= {"x": request.x, "where": _format_where(request.where), "spread": request.spread}
     method = f"figure({panel.name!r})" if panel.lines else "save('report')"

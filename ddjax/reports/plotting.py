@@ -198,7 +198,7 @@ def _choose_scale(quantity: Quantity, argument: str, scale: str) -> Quantity:
 
 
 def _split_panels(curves: Curves, col: str) -> dict[str, pd.DataFrame]:
-    """Return title → runs for each panel; a run to which the setting `col` means nothing is in all."""
+    """Return title → runs for each panel; a run that does not use the setting `col` appears in every panel."""
     runs = curves.cells
     values = [*runs["panel"].dropna().unique()]
     if len(values) > _MOST_PANELS or len(curves.labels) > _MOST_CURVES:

@@ -11,7 +11,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.changes.code_changes import check_code, read_record
 from ddjax.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.changes.readings import changed_reading
-from ddjax.changes.trace_changes import TRACES, Record, compare_traces
+from ddjax.changes.trace_changes import TRACES, TraceRecord, compare_traces
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
@@ -216,7 +216,7 @@ def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: boo
             )
 
 
-def check_resumed_code(settings: Settings, config: Mapping[str, Any], traces: Record) -> None:
+def check_resumed_code(settings: Settings, config: Mapping[str, Any], traces: TraceRecord) -> None:
     """Raise `InputError` if the user's code has changed since a run began; `traces` is today's record, or empty."""
     comparison = compare_traces([(config[TRACES], traces)] if TRACES in config else [], [settings])
     stored_files = config.get("include", "").split(",")

@@ -15,7 +15,7 @@ import jax
 
 from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
-from ddjax.changes.trace_changes import TRACES, Record
+from ddjax.changes.trace_changes import TRACES, TraceRecord
 from ddjax.data.patterns import is_pattern, split_pattern
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment
@@ -162,7 +162,7 @@ class RunFolder:
             return ""
         return broadcast_from_first_process(lambda: check_data(self._settings, metadata, saved_config(self.path)))
 
-    def check_code(self, trace: Callable[[], Record]) -> None:
+    def check_code(self, trace: Callable[[], TraceRecord]) -> None:
         """Refuse to resume a run that has fingerprints with other code; all processes call `trace` for today's."""
         if not self._settings.resume or TRACES not in (config := saved_config(self.path)):
             return

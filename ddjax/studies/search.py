@@ -21,7 +21,7 @@ _RESOLUTION = 1.1  # ratio of neighbouring values at which a search ends
 Point = tuple[float, ...]  # a value of each tuned setting
 
 
-class Score(NamedTuple):
+class TrialResult(NamedTuple):
     """Result of a trial: the cost up to the round `since`, and the results of `Trials.read_scores`."""
 
     cost: float
@@ -29,7 +29,7 @@ class Score(NamedTuple):
     error: float
 
 
-Scores = dict[Point, Score]
+Scores = dict[Point, TrialResult]
 
 
 def choose_width(experiment: Experiment, requested: int) -> int:
@@ -91,21 +91,21 @@ def search_hyperparameters(
         ]
 
 
-def _score_trials(trials: Trials, rounds: int, record: tuple[float, ...], stops_early: bool) -> list[Score]:
+def _score_trials(trials: Trials, rounds: int, record: tuple[float, ...], stops_early: bool) -> list[TrialResult]:
     """Train until the last round, or until no trial can equal the `record` of cost and rounds; return the scores.
 
     A cost is interpolated between the rounds at which the training pauses.
     """
     pauses = [0]
     spent = [trials.read_costs()]
-    scores = list[Score]()
+    scores = list[TrialResult]()
     while trials.round < rounds:
         before = [error for _, error in trials.read_scores()]
         trials.advance(min(rounds, trials.round + 10 + trials.round // 20))
         pauses.append(trials.round)
         spent.append(trials.read_costs())
         scores = [
-            Score(float(np.interp(since, pauses, costs, right=math.inf)), since, error)
+            TrialResult(float(np.interp(since, pauses, costs, right=math.inf)), since, error)
             for (since, error), costs in zip(trials.read_scores(), np.transpose(spent), strict=True)
         ]
         settled = [score[:2] for score in scores if stops_early and trials.round > 1.1 * score.since + 20]

@@ -249,7 +249,7 @@ class Selected(NamedTuple):
     Attributes:
       code: the exit code.
       path: folder of the runs on the test set.
-      choices: the selected settings, each a `selection.Choice`; empty while other shards have trials left.
+      choices: the selected settings, each a `selection.SelectedTrial`; empty while other shards have trials left.
       tested: a row of scores on the test set for each choice (see `selection.test_table`); empty while other shards
         have runs left.
     """

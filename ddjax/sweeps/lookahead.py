@@ -39,7 +39,8 @@ class Lookahead:
 
     Args:
       threads: number of programs that are compiled at a time.
-      memory: bytes that the data of a batch may take while it is traced, and that all constants may take.
+      memory: memory limit in bytes. It applies to the data of one batch during tracing and, separately, to the
+        constants of all programs.
 
     Attributes:
       compiler: the threads that compile, also for the active runs; `None` if there are none.

@@ -189,7 +189,7 @@ class Answer(NamedTuple):
 
 
 def collect_answers(
-    path: Path, choices: Sequence[selection.Choice], tested: pd.DataFrame, seeds: Sequence[int], metric: str
+    path: Path, choices: Sequence[selection.SelectedTrial], tested: pd.DataFrame, seeds: Sequence[int], metric: str
 ) -> list[Answer]:
     """Return the test score and costs of each selected configuration that has a finished run on the test set.
 
@@ -215,7 +215,7 @@ def collect_answers(
 
 
 def _build_answer(
-    choice: selection.Choice, tested: Mapping[str, Any], results: pd.DataFrame, seeds: Sequence[int], metric: str
+    choice: selection.SelectedTrial, tested: Mapping[str, Any], results: pd.DataFrame, seeds: Sequence[int], metric: str
 ) -> Answer:
     """Summarize the test score and the costs of one selected configuration as an `Answer`.
 

@@ -34,7 +34,7 @@ from ddjax.sweeps.statistics import confidence_interval, total_traffic_bytes
 _COMPARED = ("Data", "Devices and network", "Privacy")
 
 
-class Choice(NamedTuple):
+class SelectedTrial(NamedTuple):
     """Settings that were selected for one algorithm at one communication budget.
 
     Attributes:
@@ -103,7 +103,7 @@ def seeds_of(cells: Iterable[SweepRun]) -> list[int]:
 
 def choose_best_settings(
     cells: Sequence[SweepRun], results: pd.DataFrame, column: str, sweep: SweepSettings
-) -> list[Choice]:
+) -> list[SelectedTrial]:
     """Select each algorithm's best configuration for each limit on traffic (see `_byte_budgets`), and for no limit.
 
     The score of a configuration is the value of the metric `column` at the last evaluation within the communication
@@ -148,7 +148,9 @@ def choose_best_settings(
                 name: value for name, value in _tuned_settings_getter(sweep)(complete[best][0]) if name in varying
             }
             lost = len(combinations) - len(complete)
-            choices.append(Choice(algorithm, budget, len(combinations), lost, scores[best], picked, complete[best][0]))
+            choices.append(
+                SelectedTrial(algorithm, budget, len(combinations), lost, scores[best], picked, complete[best][0])
+            )
     if not choices:
         raise InputError(f"no trial ran to its end with a value of {column}; see failures.csv of the trials")
     return choices
@@ -194,14 +196,14 @@ def _list_optional_settings(cells: Sequence[SweepRun], varying: set[str], sweep:
     return optional
 
 
-def restore_audit(choices: list[Choice], cells: Iterable[SweepRun]) -> list[Choice]:
+def restore_audit(choices: list[SelectedTrial], cells: Iterable[SweepRun]) -> list[SelectedTrial]:
     """Re-enable `audit` in `choices` if the sweep asks for it; the trials skip this membership-inference attack."""
     if not any(run.settings.audit for run in cells):
         return choices
     return [choice._replace(cell=change_runs([choice.cell], audit=True)[0]) for choice in choices]
 
 
-def plan_test_runs(choices: Iterable[Choice], seeds: Sequence[int]) -> list[SweepRun]:
+def plan_test_runs(choices: Iterable[SelectedTrial], seeds: Sequence[int]) -> list[SweepRun]:
     """Make the runs that are evaluated on the test set: the selected settings, with every seed."""
     return make_runs(
         (dataclasses.replace(choice.cell.settings, evaluate_on="test", seed=seed), choice.cell.grid)
@@ -210,7 +212,7 @@ def plan_test_runs(choices: Iterable[Choice], seeds: Sequence[int]) -> list[Swee
     )
 
 
-def list_stored_test_runs(choice: Choice, seeds: Sequence[int]) -> list[SweepRun]:
+def list_stored_test_runs(choice: SelectedTrial, seeds: Sequence[int]) -> list[SweepRun]:
     """Return the test runs of a choice, with the names that they have in the sweep's tables."""
     return [run._replace(name=choice.stored_names.get(run.name, run.name)) for run in plan_test_runs([choice], seeds)]
 
@@ -220,7 +222,7 @@ def count_algorithms(cells: Iterable[SweepRun], sweep: SweepSettings) -> int:
     return len(_group_runs(cells, _algorithm_key(sweep)))
 
 
-def selection_table(choices: Sequence[Choice]) -> pd.DataFrame:
+def selection_table(choices: Sequence[SelectedTrial]) -> pd.DataFrame:
     """Make a table with a row per selected configuration.
 
     The columns give its algorithm, communication budget, number of trials, validation score and hyperparameters.
@@ -234,7 +236,9 @@ def selection_table(choices: Sequence[Choice]) -> pd.DataFrame:
     return pd.DataFrame(rows)
 
 
-def test_table(choices: Sequence[Choice], seeds: Sequence[int], results: pd.DataFrame, column: str) -> pd.DataFrame:
+def test_table(
+    choices: Sequence[SelectedTrial], seeds: Sequence[int], results: pd.DataFrame, column: str
+) -> pd.DataFrame:
     """Make a table with a row per selected configuration: its mean and worst-device test scores, and the bytes sent.
 
     A column whose name begins with `±` holds the half-widths of 95 % t-intervals over seeds. Runs that diverged or
@@ -281,7 +285,7 @@ def format_full_run_rows(table: pd.DataFrame) -> str:
     return rows.to_string(index=False, na_rep="–")
 
 
-def describe_uneven_trials(choices: Sequence[Choice]) -> str:
+def describe_uneven_trials(choices: Sequence[SelectedTrial]) -> str:
     """If algorithms were tuned with different numbers of trials, return a note that says so."""
     counts = {_describe_algorithm(choice.system): choice.trials for choice in choices}
     if len(set(counts.values())) < 2:
@@ -291,7 +295,7 @@ def describe_uneven_trials(choices: Sequence[Choice]) -> str:
     return f"algorithms had different numbers of trials: {summary}; --trials={fewest} would make them equal"
 
 
-def describe_edge_choices(choices: Sequence[Choice], trials: Sequence[SweepRun]) -> str:
+def describe_edge_choices(choices: Sequence[SelectedTrial], trials: Sequence[SweepRun]) -> str:
     """Return a note on selected hyperparameter values that lie at the edge of their search range; empty if none do.
 
     Only non-zero values that were selected for unlimited traffic, from at least three tried values, are listed.

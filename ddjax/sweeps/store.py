@@ -35,7 +35,7 @@ from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
 from ddjax.changes.stored_code import StoredCode, StoredWork
-from ddjax.changes.trace_changes import Record, trace_or_warn
+from ddjax.changes.trace_changes import TraceRecord, trace_or_warn
 from ddjax.data.digests import digest_path
 from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
@@ -278,11 +278,11 @@ class Store:
                     f"{start}: {corrections.explain_refusal(config, corrections.describe_misreading(config))}"
                 )
 
-    def check_code(self, trace: Callable[[SweepRun], Record]) -> None:
+    def check_code(self, trace: Callable[[SweepRun], TraceRecord]) -> None:
         """Raise `InputError` if a user's code has changed; `trace` returns its fingerprints in a run."""
         warn = functools.cache(self._warn)
 
-        def try_trace(run: SweepRun) -> Record:
+        def try_trace(run: SweepRun) -> TraceRecord:
             return trace_or_warn(functools.partial(trace, run), warn)
 
         since = f"since runs of {self._mirror.locate(self.path)!r} were executed"
@@ -296,7 +296,7 @@ class Store:
         checkpoints = {name: batch.record for batch in batches for name in batch.rounds}
         return StoredWork(configs, checkpoints, inventory.list_finished(), inventory.list_failed())
 
-    def record_traces(self, run: SweepRun, record: Record) -> None:
+    def record_traces(self, run: SweepRun, record: TraceRecord) -> None:
         """Keep the fingerprints of a run for `create`."""
         self._code.traces.add(run.name, record)
 

@@ -18,7 +18,7 @@ import jax
 from ddjax.backend import host, sharding
 from ddjax.backend.memo import hand_over_results
 from ddjax.backend.processes import max_over_processes
-from ddjax.changes.trace_changes import Record, trace_or_warn
+from ddjax.changes.trace_changes import TraceRecord, trace_or_warn
 from ddjax.changes.traces import trace_users_code
 from ddjax.descriptions.overview import describe_experiment
 from ddjax.errors import InputError, warn_user
@@ -228,7 +228,7 @@ def _open_and_train(
                     folder.upload()
 
 
-def _build_and_trace(settings: Settings) -> Record:
+def _build_and_trace(settings: Settings) -> TraceRecord:
     return trace_users_code(build_experiment(dataclasses.replace(settings, autotune=False)))
 
 

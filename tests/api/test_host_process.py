@@ -65,7 +65,7 @@ def test_a_run_from_joblib_leaves_the_classes_of_the_script_alone(launch, tmp_pa
 
 FORKS = """
 import multiprocessing, time
-from ddjax.cli import signals
+from ddjax.terminal import signals
 
 signals._PATIENCE = 0.1
 with signals.handle_signals("command", ends=True):

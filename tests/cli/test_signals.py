@@ -106,7 +106,7 @@ def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
 
 STUCK = """
 import signal, sys, time
-from ddjax.cli import signals
+from ddjax.terminal import signals
 
 signals._LIMIT = 0.1
 with signals.handle_signals("stuck", ends=True), signals.defer_signals():

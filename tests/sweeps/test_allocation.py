@@ -6,9 +6,9 @@ import sys
 import pytest
 from testlib.commands import posix_only
 
-from ddjax.cli.sweep_progress import Pace
 from ddjax.sweeps.allocation import Allocation, Workload, allocate_accelerators, queue_workload
 from ddjax.sweeps.schedule import BatchQueue, replay_schedule
+from ddjax.terminal.sweep_progress import Pace
 
 
 def over_counts(counts, seeds=1, seconds=1.0):

@@ -14,13 +14,13 @@ from testlib.tiny_runs import base_settings
 from testlib.variations import find_difference
 
 import ddjax
-from ddjax.backend.memo import Identity, Memo, share_results
-from ddjax.cli.sweep_progress import Pace
+from ddjax.backend.memo import Memo, ObjectKey, share_results
 from ddjax.data import sharing
 from ddjax.experiments import build
 from ddjax.simulation.batch import Batch
 from ddjax.sweeps.batches import divide_into_batches
 from ddjax.sweeps.estimates import Estimate
+from ddjax.terminal.sweep_progress import Pace
 
 TINY = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=7", "--eval_every=3", "--clock=phones:1"]
 GRID = [*TINY, "--learning_rate=0.1,1e9,0.3,0.02", "--seeds=2", "--message_loss=0.3"]
@@ -120,7 +120,7 @@ def test_a_dataset_whose_test_set_is_drawn_is_not_shared_between_seeds():
 
 
 def test_a_key_does_not_keep_a_dataset_alive_that_exceeds_the_limit():
-    memo, key = Memo(25), ("digest", Identity(np.zeros(30, np.uint8)))
+    memo, key = Memo(25), ("digest", ObjectKey(np.zeros(30, np.uint8)))
     assert memo.recall(key, lambda: "small") == "small"
     assert key not in memo
 

@@ -20,12 +20,12 @@ from testlib.commands import one_line, posix_only
 from testlib.commands import sweep as call
 
 import ddjax
-from ddjax.cli.sweep_progress import Display
 from ddjax.errors import InputError
 from ddjax.settings.settings import Settings
 from ddjax.storage import records
 from ddjax.sweeps import cluster, pool, worker
 from ddjax.sweeps.cells import failed_outcome
+from ddjax.terminal.sweep_progress import Display
 
 pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 

@@ -91,5 +91,5 @@ def summed_up(folder, goals=(), x=""):
 
 
 def list_panels(sweep, found):
-    groups = panels.build_panels(sweep, found, [], panels.Request("", [], {}, "ci"))
+    groups = panels.build_panels(sweep, found, [], panels.ReportOptions("", [], {}, "ci"))
     return [panel for group in groups.values() for panel in group]

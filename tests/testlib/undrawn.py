@@ -10,8 +10,9 @@ import os
 import signal
 import sys
 
-from ddjax.cli import progress, train
+from ddjax.cli import train
 from ddjax.storage.run_folder import RunFolder
+from ddjax.terminal import progress
 from ddjax.training import single_run as training
 
 gc.freeze()  # as the command does after its imports

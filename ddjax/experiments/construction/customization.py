@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
 
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.data.dataset import AS_GIVEN, INPUT_FIELDS
 from ddjax.learning.own_loss import Score, make_task
 from ddjax.learning.parameter_trees import ParameterTree
@@ -145,7 +145,7 @@ class Customization(NamedTuple):
         }
         if not any(changes.values()):
             return plain
-        return self.models.recall((Identity(plain), *changes.items()), lambda: dataclasses.replace(plain, **changes))
+        return self.models.recall((ObjectKey(plain), *changes.items()), lambda: dataclasses.replace(plain, **changes))
 
 
 def has_output_for_each_id(model: Constructor) -> bool:

@@ -16,7 +16,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import ServerOptions, find_server_options
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.eager import abstract_key
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import locate_function
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError
@@ -293,7 +293,7 @@ def build_population(
     optimizer, limit_step_sizes = _build_local_optimizer(settings, values, steps)
     distills = "reference_batch_size" in resolved.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
-    architectures = Identity(settings), tuple(groups)
+    architectures = ObjectKey(settings), tuple(groups)
 
     @functools.cache  # algorithms recognize equal architectures by their identical learners
     def build_learner(name: str, view: FeatureView) -> Learner:

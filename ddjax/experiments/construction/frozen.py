@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from flax import nnx
 
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.data.labels import join_names
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Architecture
@@ -87,4 +87,4 @@ def _fix_values(
         return FrozenParameters(arrays)
 
     seed = settings.seed if drawn else None
-    return compute_once((FrozenParameters, Identity(model), frozenset(names), settings.weights, seed), collect)
+    return compute_once((FrozenParameters, ObjectKey(model), frozenset(names), settings.weights, seed), collect)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax import data
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.labels import check_task as check_task_name
@@ -286,7 +286,7 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
         attributes |= _read_for_own_loss(settings)
     options = data.ReadOptions(**attributes)
     dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
-    key = _adapt_dataset, Identity(dataset), _identify_models(settings), options.is_private
+    key = _adapt_dataset, ObjectKey(dataset), _identify_models(settings), options.is_private
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
 
 
@@ -415,7 +415,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     if dataset.tokens:
         width = dataset.x_train.shape[1] if _reads_whole_texts(settings) else 0
         attributes["max_length"] = settings.max_length or max(width, DEFAULT_LENGTH)
-    key = _read_reference, Identity(dataset), _identify_models(settings), *attributes.items()
+    key = _read_reference, ObjectKey(dataset), _identify_models(settings), *attributes.items()
     return compute_once(key, lambda: _read_reference(settings, dataset, attributes))
 
 
@@ -522,10 +522,10 @@ def prepare_inputs(
 
 def _divide_dataset(dataset: data.Dataset, topology: Topology, choices: dict[str, Any]) -> data.Prepared:
     """Call `prepare_problem` once for all graphs with the same number of devices."""
-    options = choices | {"reference_dataset": Identity(choices["reference_dataset"])}
+    options = choices | {"reference_dataset": ObjectKey(choices["reference_dataset"])}
     if "inherited_scaling" in choices:
         options["inherited_scaling"] = str(choices["inherited_scaling"].record())
-    key = data.prepare_problem, Identity(dataset), topology.network.devices, *options.items()
+    key = data.prepare_problem, ObjectKey(dataset), topology.network.devices, *options.items()
     problem, metadata = compute_once(key, lambda: data.prepare_problem(dataset, topology.network, **choices))
     return data.Prepared(problem._replace(network=as_network(topology.network)), metadata.copy())
 
@@ -545,7 +545,7 @@ def _check_largest_id(settings: Settings, dataset: data.Dataset, reference: data
 def digest_inputs(dataset: data.Dataset, reference: data.Dataset | None, topology: Topology) -> str:
     """Return a digest of the data and of the graph."""
     arrays = [part for matrix in topology.matrices for part in (matrix.indptr, matrix.indices, matrix.data)]
-    key = data.digest_dataset, Identity(dataset), Identity(reference)
+    key = data.digest_dataset, ObjectKey(dataset), ObjectKey(reference)
     digest = compute_once(key, lambda: data.digest_dataset(dataset, reference))
     return f"data {digest}, graph {data.digest_arrays(arrays)}"
 

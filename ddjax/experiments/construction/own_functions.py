@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend.memo import Identity
+from ddjax.backend.memo import ObjectKey
 from ddjax.backend.mistakes import allow_rank_promotion, explain_mistakes
 from ddjax.errors import InputError
 from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes, crop_outputs
@@ -124,7 +124,7 @@ def broadcasts_pairs(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool:
     def keeps_ranks(function: Callable) -> bool:
         try:
             with jax.numpy_rank_promotion("raise"), allow_rank_promotion():  # so only the user's function raises
-                _trace_with_size(score._replace(function=Identity(function)), shapes, y, LARGE_BATCH)
+                _trace_with_size(score._replace(function=ObjectKey(function)), shapes, y, LARGE_BATCH)
         except Exception:  # of any type, from the user's code
             return False
         return True

@@ -20,7 +20,7 @@ import jax
 import numpy as np
 
 from ddjax.backend.eager import abstract_key
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
@@ -73,12 +73,12 @@ def attach_own_task(
     y = np.asarray(problem.y)
     scores = {}
     if loss:
-        score = Score(Identity(loss), targets)
+        score = Score(ObjectKey(loss), targets)
         for outputs in itertools.chain(*returned):
             score = _examine_once(examine_loss, score, outputs, y)
         scores[OWN_TASK.metric] = _fit_joint_loss(settings, problem, facts, score) if score.is_joint else score
     for name, metric in metrics.items():
-        scores[name] = Score(Identity(metric.function), targets, is_numpy=metric.numpy)
+        scores[name] = Score(ObjectKey(metric.function), targets, is_numpy=metric.numpy)
         for outputs, *_ in returned:
             scores[name] = _examine_once(partial(examine_function, f"the metric {name}"), scores[name], outputs, y)
     _refuse_broadcasting(scores, returned[0][0], y)
@@ -148,7 +148,7 @@ def _make_accuracy_score(
         _add_note(facts, "like the loss, the accuracy compares each output with the label at the next position")
     if padding:
         _add_note(facts, f"like the loss, the accuracy leaves out the label {' and '.join(map(str, padding))}")
-    score = Score(Identity(make_accuracy(shift, padding)), loss.targets, skips_padding=True)
+    score = Score(ObjectKey(make_accuracy(shift, padding)), loss.targets, skips_padding=True)
     score = _examine_once(partial(examine_function, "the accuracy"), score, outputs, y)
     if position_mask:
         score = score._replace(position_mask=(Packing.from_json(facts["inputs"][INPUT_FIELDS]), position_mask))
@@ -215,7 +215,7 @@ def describe_outputs(model: Constructor, problem: Problem, outputs: int, has_own
             shapes.append(OutputShapes(training, jax.eval_shape(pure.train, params, x)[0]))
         return shapes
 
-    return compute_once((describe_outputs, Identity(model)), trace)
+    return compute_once((describe_outputs, ObjectKey(model)), trace)
 
 
 def _find_packing(facts: Any) -> Packing | None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from ddjax.backend.memo import Identity, compute_once
+from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.data import Dataset, ReadOptions, digest_arrays
 from ddjax.data.preprocessing.scaling import is_sparse_badly_scaled, target_scaling
 from ddjax.data.sharing import load_shared_dataset
@@ -105,7 +105,7 @@ def attach_sparse_models(groups: list[Any], facts: Any) -> list[Any]:
         entry = on_sparse_rows(MODELS[group.model], SparseMatrix(matrix), classifies)
         return BoundSpec(group.model, [NamedObject(MODELS, entry, digest)])
 
-    return [group._replace(model=compute_once((group.model, Identity(matrix), classifies), bind))]
+    return [group._replace(model=compute_once((group.model, ObjectKey(matrix), classifies), bind))]
 
 
 def is_sparse(problem: Problem, facts: Any) -> bool:

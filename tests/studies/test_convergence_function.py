@@ -15,7 +15,7 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import build
 from ddjax.studies.objectives import extract_model
-from ddjax.studies.search import Score, describe_search
+from ddjax.studies.search import TrialResult, describe_search
 from ddjax.studies.settings import has_one_model
 
 study = partial(ddjax.convergence, verbose=False, points=4)
@@ -96,7 +96,7 @@ def test_a_study_continues_but_not_with_another_target(tuned, folder, tmp_path):
     [((9, 5, 7), ""), ((9, 5, 5), "upper edge"), ((4, 5, 7), "lower edge"), ([np.inf] * 3, "no step")],
 )
 def test_a_search_reports_edges_and_misses(rounds, note):
-    scores = {(rate,): Score(since, since, 0.0) for rate, since in zip((1, 2, 4), rounds, strict=True)}
+    scores = {(rate,): TrialResult(since, since, 0.0) for rate, since in zip((1, 2, 4), rounds, strict=True)}
     text = describe_search(min(scores, key=scores.get), scores)
     assert note in text
     assert bool(note) == bool(text)

@@ -7,11 +7,11 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 
-from ddjax.cli.progress import open_progress_bar
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.reporter import SweepDisplay
 from ddjax.sweeps.schedule import BatchQueue, replay_schedule
+from ddjax.terminal.progress import open_progress_bar
 from ddjax.text.phrases import format_count
 from ddjax.text.units import format_duration
 

@@ -1,0 +1,1 @@
+"""Progress bars, signals and output streams, which the commands and the Python functions share."""
