@@ -19,6 +19,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ddjax.settings.record import Record
+
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
 JOB = {"dataset": "fashion_mnist.npz", "examples_per_device": 50, "reference_size": 256, "eval_examples": 100}
@@ -71,10 +73,9 @@ def serve(setup: Setup, connection: Connection) -> None:
         sys.path.insert(0, setup.checkout)
     warnings.simplefilter("ignore")
     from ddjax.backend.memo import Memo, share_results
-    from ddjax.experiments import Settings
     from ddjax.experiments.construction.execution import configure_jax
 
-    configure_jax(Settings(host_devices=setup.host_devices))
+    configure_jax(Record(host_devices=setup.host_devices))
     timers: dict[str, Iterator[float]] = {}
     with share_results(Memo(1e9)):
         for case in iter(connection.recv, None):

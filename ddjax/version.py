@@ -1,8 +1,8 @@
 """Version number of ddjax, in a module that every subpackage can import."""
 
-__version__ = "0.13.0"
+__version__ = "0.14.0.dev0"
 
 # Revision of the computations, which `config.json` records. It grows with each release that corrects results.
-REVISION = 13
+REVISION = 14
 # Version of the format of `config.json` and `sweep.json`.
-FORMAT = 3
+FORMAT = 4

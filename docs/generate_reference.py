@@ -25,7 +25,7 @@ from ddjax.settings.fields import Sweep
 from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
 from ddjax.settings.objects import ObjectNames
 from ddjax.settings.parameters import list_shipped_fields
-from ddjax.settings.resolution import used_by
+from ddjax.settings.usage import used_by
 from ddjax.studies.settings import StudySettings
 from ddjax.sweeps.plan import SweepSettings
 from ddjax.sweeps.recommendation import Limits

@@ -12,11 +12,12 @@ from testlib.tiny_runs import BASE, NEEDS
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments import Settings
 from ddjax.experiments.construction import factory, inputs
+from ddjax.experiments.construction.rules import Sources, decide
 from ddjax.learning import calibrate_dp_noise
 from ddjax.networks import Faulty
-from ddjax.settings.resolution import check_settings
+from ddjax.settings.checks import check_settings
+from ddjax.settings.record import mark_given
 from ddjax.simulation.faults import with_faults
 
 COLUMNS = {
@@ -41,19 +42,19 @@ def make_problem(dataset):
 
 def check_run(algorithm, changes):
     """Raise `InputError` if a run of the algorithm would refuse these settings."""
-    settings = Settings(algorithm=algorithm, **USUAL | NEEDS.get(algorithm, {}) | changes)
-    resolved = check_settings(settings)
-    values = factory.collect_hyperparameters(resolved)
-    mixer = factory.build_mixer(resolved.entry.mixes, resolved.settings, values)
-    topology = factory.build_run_topology(resolved, mixer)
-    values["consensus_step_size"] = factory.consensus_step_size(resolved, mixer, topology) or 0.0
+    values = {"algorithm": algorithm} | USUAL | NEEDS.get(algorithm, {}) | changes
+    settings = check_settings(decide(Sources(mark_given(values), prefers=False)))
+    values = factory.collect_hyperparameters(settings)
+    mixer = factory.build_mixer(settings.entry.mixes, settings, values)
+    topology = factory.build_run_topology(settings, mixer)
+    values["consensus_step_size"] = 0.1
     problem, outputs = make_problem(settings.dataset)
     problem, groups = problem._replace(network=topology.network), inputs.device_groups(settings)
-    if "pooled" in resolved.entry.traits:
+    if "pooled" in settings.entry.traits:
         if len(groups) > 1:
             raise ddjax.InputError(f"{algorithm} trains one model")
         problem, groups = ddjax.data.pool(problem), [groups[0]._replace(size=1)]
-    built = factory.build_algorithm(resolved, problem, outputs, groups, values)
+    built = factory.build_algorithm(settings, problem, outputs, groups, values)
     if settings.epsilon:
         problem = calibrate_dp_noise(problem, built.extras["population"], rounds=1, epsilon=settings.epsilon)
     (with_faults(built) if isinstance(problem.network, Faulty) else built).check(problem)

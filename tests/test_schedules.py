@@ -5,9 +5,9 @@ import dataclasses
 import numpy as np
 import pytest
 from testlib.commands import FAST, call, rows
+from testlib.records import plain_record
 
 from ddjax.errors import InputError
-from ddjax.experiments import Settings
 from ddjax.schedules import SCHEDULES, build_schedule
 from ddjax.storage.resuming import check_resume
 
@@ -55,7 +55,7 @@ def test_a_schedule_stretches_if_and_only_if_its_values_depend_on_the_rounds(spe
 @pytest.mark.parametrize("name", ["learning_rate_schedule", "consensus_step_size_schedule"])
 @pytest.mark.parametrize("spec", SPECS)
 def test_a_run_may_continue_to_other_rounds_unless_its_schedule_is_stretched(spec, name):
-    settings = Settings(**{name: spec})
+    settings = plain_record(**{name: spec})
     longer, config = dataclasses.replace(settings, rounds=settings.rounds + 3), {"flags": settings.values()}
     if build_schedule(spec).stretches:
         with pytest.raises(InputError, match=f"{name} .* is stretched"):

@@ -17,11 +17,11 @@ from testlib.small import compressor, normalized
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import strategies
-from ddjax.experiments import Settings
 from ddjax.learning import with_proxy
 from ddjax.learning.optimizers import build_server_optimizer
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS, ModelEntry
+from ddjax.settings.record import Record
 from ddjax.testing import check_algorithm, check_dataset, check_mixer, check_model
 from ddjax.types import Traffic
 
@@ -58,7 +58,7 @@ VALUES = {
 
 def algorithm(name, population):
     entry = ALGORITHMS[name]
-    values = vars(Settings()) | VALUES | dict(entry.fixed)
+    values = vars(Record()) | VALUES | dict(entry.fixed)
     if values["server_optimizer"]:
         values["server_optimizer"] = build_server_optimizer(values["server_optimizer"], 0.1, 0.9, 1e-3)
     if "exact_mean" in entry.traits:

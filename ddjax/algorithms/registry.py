@@ -83,8 +83,15 @@ class DataSize(NamedTuple):
     reference: int
 
 
+class MethodSize(NamedTuple):
+    """The `variance` ω of an unbiased compressor, which is otherwise 0, and the mean `examples` of a device."""
+
+    variance: float
+    examples: float
+
+
 class Preference(NamedTuple):
-    """An algorithm's default for a setting that the user has left alone.
+    """An algorithm's default for a setting that the user has not given.
 
     Attributes:
       value: the value, or a function `(settings, DataSize)` that returns it, or `None` for the usual default.
@@ -143,7 +150,8 @@ class AlgorithmEntry(ConfiguredEntry):
         least that many classes. A dictionary with the keys `first_suitable` and `with_augment` lists consensus rules,
         the best first, for runs without and with augmentation.
       prefers: mapping from the names of settings to the `Preference` that applies unless the user or
-        `--recommended` gives a value. A run records the value as if it had been given.
+        `--recommended` gives a value. The value is part of the run's name in a sweep.
+      formulas: as `defaults`, but each is a `Preference` whose value is a function `(settings, MethodSize)`.
       warnings: functions `(Experiment) → str`, each of which says why the run's settings handicap the algorithm, or
         returns an empty string.
       reference_flops: cost of the algorithm for the simulated time, as `(settings, forward, backward) → (before,
@@ -168,6 +176,7 @@ class AlgorithmEntry(ConfiguredEntry):
     recommended: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     warnings: tuple[Callable[[Any], str], ...] = ()
     prefers: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
+    formulas: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
     reference_flops: Callable[[Any, Any, Any], tuple[Any, Any]] | None = dataclasses.field(default=None, kw_only=True)
     specialize: Callable[["AlgorithmEntry", Any], "AlgorithmEntry"] | None = dataclasses.field(
         default=None, kw_only=True

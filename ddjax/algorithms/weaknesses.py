@@ -18,12 +18,12 @@ from ddjax.types import Mixer
 
 def get_mixer(run: Any) -> Mixer:
     """Return the mixer that the run has given to its algorithm; without one, the devices simply average."""
-    return run.algorithm.mixers.get(run.resolved.entry.mixes) or weighted_average()
+    return run.algorithm.mixers.get(run.settings.entry.mixes) or weighted_average()
 
 
 def _find_compressor(run: Any) -> Compressor | None:
     """Return the compressor of the run's predictions, which may be a part of a mixer that the user has passed."""
-    spec = run.resolved.settings.compressor
+    spec = run.settings.compressor
     if compressor := find_compressor(get_mixer(run)):
         return waive_contraction(compressor)  # the algorithm has refused it already if it needs error feedback
     return COMPRESSORS.parse(spec).build() if spec else None
@@ -39,7 +39,7 @@ def count_local_steps(run: Any) -> tuple[int, int]:
 def warn_of_one_step(twin: str) -> Callable[[Any], str]:
     """Make the warning for an algorithm that equals the algorithm `twin` if devices take one step per round."""
     return lambda run: (
-        f"with one local step, {run.resolved.entry.name} equals {twin}; raise --local_steps"
+        f"with one local step, {run.settings.entry.name} equals {twin}; raise --local_steps"
         if count_local_steps(run)[1] == 1
         else ""
     )
@@ -49,13 +49,13 @@ def warn_of_common_test_set(run: Any) -> str:
     """Warn if models that are meant for each device's own classes are tested only on all classes."""
     if run.problem.private_test is not None:
         return ""
-    name = run.resolved.entry.name
+    name = run.settings.entry.name
     return f"{name} is meant for each device's own classes; add --private_test=0.25 to test it on these"
 
 
 def warn_of_rare_draws(run: Any) -> str:
     """Warn if the stored targets of distillation stay near their start, because their examples are rarely drawn."""
-    _, settings, used = run.resolved
+    settings = run.settings
     size = len(run.problem.reference)
     batch_size = settings.reference_batch_size or size
     draws = settings.rounds * batch_size / size
@@ -67,7 +67,7 @@ def warn_of_rare_draws(run: Any) -> str:
         if outline.predicts_first or not has_targets:
             return ""
     remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
-    if "consensus" in used and run.problem.known is None and _takes_any_rule(get_mixer(run)):
+    if "consensus" in settings.used and run.problem.known is None and _takes_any_rule(get_mixer(run)):
         if settings.augment or find_rule("fresh_tracking").can_oscillate(run.topology):
             remedy += ", or use --consensus=neighbors, which stores no targets"
         else:
@@ -84,8 +84,8 @@ def _takes_any_rule(mixer: Mixer) -> bool:
 
 def warn_of_oscillation(run: Any) -> str:
     """Warn if the consensus rule may be unstable on the graph."""
-    _, settings, used = run.resolved
-    if "mixing_weights" not in used or not find_rule(settings.consensus).can_oscillate(run.topology):
+    settings = run.settings
+    if "mixing_weights" not in settings.used or not find_rule(settings.consensus).can_oscillate(run.topology):
         return ""
     return (
         f"--consensus={settings.consensus} can oscillate on {settings.topology}, which is directed and mixes slowly, "
@@ -95,7 +95,7 @@ def warn_of_oscillation(run: Any) -> str:
 
 def warn_of_invalid_targets(run: Any) -> str:
     """Warn if a user's consensus rule turns soft decisions into targets that are no probabilities."""
-    settings = run.resolved.settings
+    settings = run.settings
     analysis = run.algorithm.rule
     if not analysis or not find_rule(settings.consensus).needs_checks or settings.debug:  # the rule may print
         return ""
@@ -105,14 +105,14 @@ def warn_of_invalid_targets(run: Any) -> str:
 
 def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
     """Warn if the compressor loses more of the predictions than `bits:B` with the `bits` that the algorithm needs."""
-    entry, settings, _ = run.resolved
+    settings = run.settings
     compressor = _find_compressor(run)
     if not compressor or "copies" in get_mixer(run).traits:
         return ""
     shape = settings.reference_batch_size or len(run.problem.reference), run.population.outputs_count(run.problem)
     if compressor.is_entrywise:  # so that the usual compressors need no compilation
         is_weak = compressor.message_bytes(shape) < round_to_bits(bits).message_bytes(shape)
-    elif "soft_decisions" in (entry.mixes, entry.sends) and not compressor.variance:
+    elif "soft_decisions" in (settings.entry.mixes, settings.entry.sends) and not compressor.variance:
         is_weak = run.population.groups[0].learner.task.has_logits and erases_soft_decisions(compressor, shape)
     else:
         is_weak = is_coarser(compressor, bits, shape)
@@ -134,14 +134,14 @@ def warn_of_fixed_compression(run: Any) -> str:
     if "compressed" not in mixer.traits or find_compressor(mixer):
         return ""
     return (
-        f"{run.resolved.settings.algorithm} cannot adapt the compression within the mixer {mixer.name} to predictions, "
+        f"{run.settings.algorithm} cannot adapt the compression within the mixer {mixer.name} to predictions, "
         "so few bits can cost much accuracy; give a mixer without compression, and set --compressor"
     )
 
 
 def warn_of_few_bits_for_rule(run: Any) -> str:
     """Warn if the compressor is too coarse for the consensus rule and its mixer; see docs/communication.md."""
-    settings = run.resolved.settings
+    settings = run.settings
     rule = find_rule(settings.consensus)
     traits = get_mixer(run).traits
     if not (compressor := _find_compressor(run)):
@@ -170,7 +170,7 @@ def warn_of_public_statistics(run: Any) -> str:
     if source == "the training data" or not any(group.learner.shares_pass for group in run.population.groups):
         return ""
     return (
-        f"{run.resolved.settings.algorithm} takes BatchNorm's running statistics from the reference set, so it can "
+        f"{run.settings.algorithm} takes BatchNorm's running statistics from the reference set, so it can "
         f"lose over 10 points of accuracy if {source} differs from the private data; use GroupNorm or LayerNorm"
     )
 
@@ -184,7 +184,7 @@ def warn_of_rule_statistics(run: Any) -> str:
 
 def warn_of_short_local_training(run: Any) -> str:
     """Warn if a round trains on fewer private than reference examples, and for less than an epoch."""
-    settings = run.resolved.settings
+    settings = run.settings
     size = len(run.problem.reference)
     drawn = min(settings.reference_batch_size or size, size)
     trained = settings.local_steps * settings.batch_size

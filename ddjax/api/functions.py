@@ -22,6 +22,7 @@ from ddjax.experiments.runner import Callback, MetricsLogger
 from ddjax.registry import bound_objects
 from ddjax.settings.fields import Field, Sweep, builtin_fields, stored_name
 from ddjax.settings.parameters import list_shipped_fields
+from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings, read_with_presets
 from ddjax.settings.settings import Settings
 from ddjax.sweeps import plan
@@ -320,7 +321,7 @@ def report(
         runs = read_results(sources)
         for warning in runs.warnings:
             _warn(warning)
-        return Report(runs, stored_name(x), Settings(target_accuracy=targets).target_accuracies(), where, spread)
+        return Report(runs, stored_name(x), Record(target_accuracy=targets).target_accuracies(), where, spread)
 
 
 def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:

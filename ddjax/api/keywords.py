@@ -78,6 +78,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     compressor: Any
     parameter_compressor: Any
     choco_step_size: Numbers
+    parameter_choco_step_size: Numbers
     coin_probability: Numbers
     memory_step_size: Numbers
     momentum: Numbers

@@ -15,6 +15,7 @@ from ddjax.errors import InputError
 from ddjax.registry import ConfiguredEntry, Parameter, note_definition, record_registrations
 from ddjax.settings.fields import Field, Role, builtin_fields
 from ddjax.settings.parameters import ADDED_SETTINGS
+from ddjax.settings.record import DEFAULTS
 from ddjax.settings.settings import Settings
 
 # Settings of ddjax that a method may take, because they do nothing but reach an algorithm.
@@ -252,7 +253,7 @@ def _describe_parameters(owner: str, defaults: dict[str, Any]) -> dict[str, Para
 
 def _check_shared_default(method_name: str, name: str, default: Any) -> None:
     """Refuse a method's default for a setting of ddjax, unless that setting's default of 0 leaves the choice open."""
-    if name == "learning_rate" or getattr(Settings, name):
+    if name == "learning_rate" or DEFAULTS[name]:
         raise InputError(
             f"{method_name}: this parameter gets the setting {name!r}, which has a default of its own; leave out "
             f"your default, and give {name}={default} when you run the method"

@@ -15,14 +15,15 @@ from ddjax.backend.memo import hand_over_results
 from ddjax.backend.strategies import tracing_for
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.factory import OPTIONAL
+from ddjax.experiments.construction.rules import Sources, decide
+from ddjax.settings.checks import unused_settings
 from ddjax.settings.fields import Role, Sweep
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.record import Origin
 from ddjax.settings.request import GivenSettings
-from ddjax.settings.resolution import unused_settings
 from ddjax.settings.settings import Settings
 from ddjax.simulation.pure import compute_run_metrics
 from ddjax.simulation.simulation import open_core
@@ -68,19 +69,18 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
     """
     with errors_in_keywords(settings), hand_over_results(), unstable.eval_context():  # the caller may be tracing
         request = read_keywords(settings, sweeping=False)
-        chosen = complete_settings(request.take(Settings), request.present, request.inherited)
+        chosen = decide(Sources(request.list_decisions(), request.inherited))
         experiment = build_experiment(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
-        chosen = experiment.settings  # with the presets of the algorithm
+        chosen = experiment.settings  # with the values that the build has derived
         _check_purity(experiment, request)
         zeros = jax.tree.map(np.asarray, experiment.simulation.zeros())
         # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
         data = jax.device_put(jax.device_get(experiment.problem))
     default_rate = experiment.default_rate
     constant_weight_rate = default_rate and default_rate.constant_weight_rate
-    has_halved_limit = default_rate and default_rate.limit_factor < 1
     simulation = experiment.simulation
     fields = setting_fields(chosen)
-    used = experiment.resolved.used.intersection(
+    used = experiment.settings.used.intersection(
         () if open_core(simulation).compiles_values else simulation.hyperparameters
     )
     keys = {fields[key].name: key for key in sorted(used) if fields[key].role is Role.HYPERPARAMETER}
@@ -104,11 +104,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         return primals[0], tangents[0]
 
     def make_algorithm(hyperparameters: dict[str, Any]) -> Algorithm:
-        # A second mixer has its own copies of some hyperparameters.
-        values = jax.tree.map_with_path(
-            lambda path, value: hyperparameters.get(path[-1].key, value), simulation.hyperparameters
-        )
-        return open_core(simulation).make(values)
+        return open_core(simulation).make(simulation.hyperparameters | hyperparameters)
 
     def run(problem: Problem, key: jax.Array, **hyperparameters: Any) -> dict[str, jax.Array]:
         for name, value in hyperparameters.items():
@@ -121,12 +117,10 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         if key.shape != (() if jnp.issubdtype(key.dtype, jax.dtypes.prng_key) else jax.random.PRNGKey(0).shape):
             raise InputError("the first argument must be one key, such as jax.random.key(0); for several, use jax.vmap")
         typed = jax.random.wrap_key_data(key) if key.shape else key
-        if "distillation_weight" in hyperparameters and "polyak_limit" in keys.keys() - request.present:
+        if "distillation_weight" in hyperparameters and chosen.get_origin("polyak_limit") is Origin.PREFERRED:
             hyperparameters.setdefault("polyak_limit", 0.0)  # as in `train`, a given weight is constant
-            if has_halved_limit:
+            if constant_weight_rate:
                 hyperparameters.setdefault("learning_rate", constant_weight_rate)
-        if has_halved_limit and "learning_rate" in hyperparameters:
-            hyperparameters.setdefault("polyak_limit", chosen.polyak_limit)
         hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
             algorithm = make_algorithm(watch_derivative(hyperparameters))

@@ -7,6 +7,20 @@ from typing import Any
 from ddjax.errors import InputError
 from ddjax.experiments.runner import Callback, MetricsLogger, RunState
 from ddjax.sweeps.plan import SweepRun
+from ddjax.sweeps.tables import show_values_as_run
+
+
+class _SettingsLogger(MetricsLogger):
+    """Callback that passes the name and the settings of a sweep's run to a function, together with the metrics."""
+
+    def __init__(self, function: Callable[[dict[str, Any]], Any], run: SweepRun):
+        super().__init__(lambda metrics: function(self._settings | metrics))
+        self._run = run
+
+    def on_start(self, run: RunState) -> None:
+        values = show_values_as_run(self._run.values, run.experiment.settings.list_used().decisions)
+        self._settings = {"cell": self._run.name}
+        self._settings |= {name: values[name] for name in self._run.values if values[name] is not None}
 
 
 class _Serialized(Callback):
@@ -48,12 +62,11 @@ class SweepCallbacks:
 
     def __call__(self, run: SweepRun) -> list[Callback]:
         """Return the callbacks of a run."""
-        settings = {"cell": run.name} | {name: value for name, value in run.values.items() if value is not None}
 
         def adapt(item: Any) -> Callback:
             if isinstance(item, Callback):
                 return _Serialized(item, self._lock, closes=False)
-            callback = item() if isinstance(item, type) else MetricsLogger(lambda metrics: item(settings | metrics))
+            callback = item() if isinstance(item, type) else _SettingsLogger(item, run)
             return _Serialized(callback, self._lock, closes=True)
 
         with self._lock:

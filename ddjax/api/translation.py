@@ -21,8 +21,9 @@ from ddjax.settings.parameters import (
     offer_parameters,
     setting_fields,
 )
+from ddjax.settings.record import DEFAULTS
 from ddjax.settings.request import GivenSettings
-from ddjax.settings.settings import Settings, list_derived_fields
+from ddjax.settings.settings import Settings
 from ddjax.studies.settings import StudySettings
 from ddjax.sweeps.plan import LISTED, SweepSettings, sweep_fields
 
@@ -87,18 +88,17 @@ def read_keywords(
       InputError: a keyword is unknown, or its value has the wrong type.
     """
     keywords = {name: value for name, value in keywords.items() if value is not None}
-    for name in list_derived_fields(Settings):  # as in `dataclasses.asdict(settings)`
-        keywords.pop(name, None)
+    decisions = keywords.pop("decisions", None)  # as in `dataclasses.asdict(experiment.settings)`
     include_named_files(keywords)  # first, because they may add settings
     accepted, listed = (fields(), LISTED) if sweeping else (setting_fields(Settings), ())
-    if "added" in keywords:  # the defaults of built-in settings must not reach parameters of the same names
+    if decisions is not None:  # the defaults of built-in settings must not reach parameters of the same names
         shared = list_parameter_fields(Settings).keys() & builtin_fields(Settings).keys()
-        keywords = {name: x for name, x in keywords.items() if name not in shared or x != getattr(Settings, name)}
+        keywords = {name: x for name, x in keywords.items() if name not in shared or x != DEFAULTS[name]}
     keywords |= {key if key in accepted else key.removesuffix("_"): x for key, x in keywords.pop("added", ())}
     for name in keywords.keys() - {"flagfile"}:
         _check_name(name, accepted, keywords.get("algorithm"))
     typed = {name: field for name, field in _list_all_fields().items() if name in accepted}
-    values, inherited = convert_keywords(keywords, typed, listed)
+    values, from_file, inherited = convert_keywords(keywords, typed, listed)
     grids = () if "grid" in listed or not sweeping else tuple(_check_grid(g, typed) for g in values.pop("grid", ()))
     for name, value in values.items():
         field = typed[name]
@@ -111,7 +111,7 @@ def read_keywords(
     if values.get("scheduler") and any(bound_objects(*axis) for axis in axes):
         raise InputError("workers of a scheduler cannot receive Python objects; use files and include instead")
     defaults = {name: field.default for name, field in accepted.items()}
-    return GivenSettings(defaults | values, frozenset(values), [], inherited, grids=grids)
+    return GivenSettings(defaults | values, frozenset(values), [], inherited, from_file, grids=grids)
 
 
 def _check_grid(grid: Grid, fields: Mapping[str, Field]) -> Grid:

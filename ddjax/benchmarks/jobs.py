@@ -13,12 +13,12 @@ from ddjax.benchmarks.settings import BenchmarkSettings
 from ddjax.benchmarks.targets import Target
 from ddjax.benchmarks.workloads import Case
 from ddjax.settings.extensions import include_files
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 
 Job = tuple[Case, Callable[[], dict]]  # a workload, and the function that computes its row
 
 
-def measurement_jobs(settings: BenchmarkSettings, execution: Settings, cases: Iterable[Case]) -> list[Job]:
+def measurement_jobs(settings: BenchmarkSettings, execution: Record, cases: Iterable[Case]) -> list[Job]:
     """Return one job per workload; the job measures the workload on this machine with the settings `execution`."""
     return [
         (case, partial(measure_row, settings, dataclasses.replace(execution, precision=case.precision), case))

@@ -19,7 +19,7 @@ from ddjax.benchmarks.settings import BenchmarkSettings
 from ddjax.benchmarks.workloads import Case
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation import Simulation
 from ddjax.simulation.batch import stack_totals
 from ddjax.types import Algorithm, Problem
@@ -192,7 +192,7 @@ def peak_memory() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # bytes on macOS
 
 
-def measure_row(settings: BenchmarkSettings, execution_settings: Settings, case: Case) -> dict:
+def measure_row(settings: BenchmarkSettings, execution_settings: Record, case: Case) -> dict:
     """Measure one workload, and return its row of the JSON output; this function runs in a fresh process.
 
     Args:

@@ -8,12 +8,12 @@ from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import current_input_digest
 from ddjax.registry import bound_objects
-from ddjax.settings.resolution import required_datasets
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
+from ddjax.settings.usage import required_datasets
 from ddjax.version import REVISION
 
 
-def may_hide_changes(settings: Settings, config: Mapping[str, Any]) -> bool:
+def may_hide_changes(settings: Record, config: Mapping[str, Any]) -> bool:
     """Return whether a stored run read data from a disk or with a user's code, and would read them alike today."""
     passed = {named.entry.name for named in bound_objects(settings.dataset) if named.digest}
     entries = [find_dataset(spec) for spec in required_datasets(settings) if spec not in passed]
@@ -21,7 +21,7 @@ def may_hide_changes(settings: Settings, config: Mapping[str, Any]) -> bool:
     return is_comparable and not all(entry.generated for entry in entries)
 
 
-def check_stored_data(settings: Settings, digest: str, since: str) -> None:
+def check_stored_data(settings: Record, digest: str, since: str) -> None:
     """Read a run's data again, and raise `InputError` if they lack the stored `digest`; they may also be gone."""
     try:
         present = current_input_digest(settings).partition(",")[0]

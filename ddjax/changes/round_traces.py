@@ -16,7 +16,7 @@ from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.hashing.fingerprints import Fingerprint, fingerprint_function, hash_text
 from ddjax.networks import Faulty
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.simulation.faults import with_faults
 from ddjax.types import Problem
 from ddjax.version import __version__
@@ -29,7 +29,7 @@ class RoundTracer(NamedTuple):
     """Tracer of a run's algorithm.
 
     Attributes:
-      resolved: settings of the run.
+      settings: settings of the run.
       shapes: shapes of its problem, before that is placed on a mesh.
       outputs: number of outputs of each model.
       groups: its groups of devices.
@@ -37,7 +37,7 @@ class RoundTracer(NamedTuple):
       blueprint: source of its program, which other runs of a sweep may share.
     """
 
-    resolved: ResolvedSettings
+    settings: Record
     shapes: Problem
     outputs: int
     groups: list[DeviceGroup]
@@ -47,7 +47,7 @@ class RoundTracer(NamedTuple):
     def record(self) -> dict[str, Any]:
         """Return the `fingerprint`, and a hash of the `context` in which the same code gives the same one."""
         shapes = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree.leaves_with_path(self.shapes)]
-        context: list[Any] = [__version__, jax.default_backend(), self.resolved.settings.precision]
+        context: list[Any] = [__version__, jax.default_backend(), self.settings.precision]
         context += [shapes, sorted(self.values)]
         try:
             fingerprint = compute_once((RoundTracer, ObjectKey(self.blueprint), str(shapes)), self._trace_any_values)
@@ -61,8 +61,8 @@ class RoundTracer(NamedTuple):
 
     def _run(self, key: jax.Array, problem: Problem, values: factory.Hyperparameters) -> Any:
         """Initialize the algorithm, run a round, and predict."""
-        resolved = self.resolved._replace(settings=dataclasses.replace(self.resolved.settings, **_STAND_INS))
-        algorithm = factory.build_algorithm(resolved, self.shapes, self.outputs, self.groups, values)
+        settings = dataclasses.replace(self.settings, **_STAND_INS)
+        algorithm = factory.build_algorithm(settings, self.shapes, self.outputs, self.groups, values)
         if isinstance(problem.network, Faulty):
             algorithm = with_faults(algorithm)
         state, info = algorithm.round(key, algorithm.init(key, problem), problem)

@@ -9,7 +9,7 @@ from ddjax.changes.traces import has_only_traced_components, list_traced_uses, l
 from ddjax.errors import InputError
 from ddjax.hashing.fingerprints import Fingerprint, hash_text
 from ddjax.settings.objects import list_code, list_included_files
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 
 TRACES = "traces"  # key of `config.json` and of `sweep.json`
 TraceRecord = Mapping[str, Any]
@@ -42,7 +42,7 @@ def trace_or_warn(trace: Callable[[], TraceRecord], warn: Callable[[str], None])
         return {}
 
 
-def compare_traces(pairs: Iterable[tuple[TraceRecord, TraceRecord]], runs: Iterable[Settings]) -> TraceComparison:
+def compare_traces(pairs: Iterable[tuple[TraceRecord, TraceRecord]], runs: Iterable[Record]) -> TraceComparison:
     """Compare stored records with today's, for the objects of these `runs`; today's record of a run may be empty."""
     runs = [*runs]
     labels = {use.label for settings in runs for use in list_traced_uses(settings)}
@@ -114,7 +114,7 @@ def _are_comparable(first: TraceRecord, second: TraceRecord) -> bool:
     return first["context"] == second["context"] and not is_upgraded
 
 
-def _decides_included_files(settings: Settings, decided: AbstractSet[str]) -> bool:
+def _decides_included_files(settings: Record, decided: AbstractSet[str]) -> bool:
     """Return whether a run takes nothing from its included files but objects whose labels are `decided`."""
     passed = {code.label for code in list_code(vars(settings))}
     included = {use.label for use in list_traced_uses(settings)} - passed

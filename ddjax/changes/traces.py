@@ -63,8 +63,7 @@ from ddjax.settings.extensions import list_included_components
 from ddjax.settings.functions import FUNCTIONS, find_metrics, list_filter_names
 from ddjax.settings.measurements import MEASUREMENTS
 from ddjax.settings.objects import WEIGHTS, list_code
-from ddjax.settings.resolution import ResolvedSettings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.types import Problem, PyTree
 
 _FORMAT = {"ddjax fingerprints": "1"}
@@ -92,12 +91,11 @@ class BatchSizes(NamedTuple):
     tests: tuple[int, ...]
 
 
-def list_batch_sizes(resolved: ResolvedSettings, problem: Problem) -> BatchSizes:
+def list_batch_sizes(settings: Record, problem: Problem) -> BatchSizes:
     """Return the sizes with which a run calls the user's code; of the local test sets, only the largest counts."""
-    entry, settings, used = resolved
-    pooled = settings.devices if "pooled" in entry.traits else 1
+    pooled = settings.devices if "pooled" in settings.entry.traits else 1
     private = pooled * settings.batch_size or problem.private_indices.shape[1]
-    reference = len(problem.reference) if "reference_batch_size" in used else 0
+    reference = len(problem.reference) if "reference_batch_size" in settings.used else 0
     tests = [len(problem.x_test)]
     if problem.extra_test:
         tests.append(len(problem.extra_test[0]))
@@ -106,7 +104,7 @@ def list_batch_sizes(resolved: ResolvedSettings, problem: Problem) -> BatchSizes
     return BatchSizes(private, min(settings.reference_batch_size or reference, reference), tuple(tests))
 
 
-def list_traced_uses(settings: Settings) -> list[Use]:
+def list_traced_uses(settings: Record) -> list[Use]:
     """List where a run uses a user's objects of the kinds that have fingerprints, beginning with the models."""
     uses = [
         Use(setting, named.registry, named.entry.name)
@@ -132,7 +130,7 @@ def list_versions(packages: Iterable[str]) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def hide_hardware(settings: Settings) -> Iterator[None]:
+def hide_hardware(settings: Record) -> Iterator[None]:
     """Let the `with` block trace the same programs on every machine, with the dtypes of these settings."""
     with (
         execution.precision_scope(settings),
@@ -159,7 +157,7 @@ class CodeTracer:
       round: tracer of its whole round.
     """
 
-    settings: Settings
+    settings: Record
     shapes: Problem
     outputs: int
     groups: list[DeviceGroup]
@@ -440,8 +438,8 @@ def trace_users_code(experiment: Experiment) -> dict[str, Any]:
     """Return `CodeTracer.record`; it is empty for an experiment that was not built from settings."""
     if not (recipe := experiment.recipe):
         return {}
-    resolved = experiment.resolved
+    settings = experiment.settings
     outputs = experiment.facts["outputs"]
-    sizes = list_batch_sizes(resolved, experiment.problem)
-    round_tracer = RoundTracer(resolved, recipe.unplaced, outputs, recipe.groups, recipe.values, recipe.blueprint)
-    return CodeTracer(resolved.settings, recipe.shapes, outputs, recipe.groups, sizes, round_tracer).record
+    sizes = list_batch_sizes(settings, experiment.problem)
+    round_tracer = RoundTracer(settings, recipe.unplaced, outputs, recipe.groups, recipe.values, recipe.blueprint)
+    return CodeTracer(settings, recipe.shapes, outputs, recipe.groups, sizes, round_tracer).record

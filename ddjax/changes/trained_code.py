@@ -20,7 +20,7 @@ from ddjax.models.views import WHOLE_INPUT
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.settings.extensions import include_digests
 from ddjax.settings.objects import identify_model, list_code
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 
 
 class ModelGuard:
@@ -99,7 +99,7 @@ def _build_constructor(model: NamedObject, config: Mapping[str, Any]) -> Constru
 
 def _hide_hardware(config: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
     precision = "float64" if config["flags"]["precision"] == "float64" else "float32"
-    return traces.hide_hardware(Settings(precision=precision))
+    return traces.hide_hardware(Record(precision=precision))
 
 
 def _fingerprint_predictions(model: NamedObject, config: Mapping[str, Any]) -> Fingerprint | None:

@@ -20,11 +20,11 @@ from ddjax.cli import sweep
 from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
+from ddjax.experiments.construction.rules import imply_again
 from ddjax.learning import TASKS
 from ddjax.settings.fields import Field
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.resolution import resolve_settings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.storage import files
 from ddjax.sweeps import plan, selection
 from ddjax.sweeps.context import Context, open_sweep
@@ -84,10 +84,8 @@ def add_search_defaults(command_line: CommandLine) -> CommandLine:
     for name in flag_names & LISTED.keys():
         if "," in values[name] and (LISTED[name].section == "Data" or name in ("devices", "clock")):
             raise InputError(f"--{name} takes one value here, because advice is for one project; got {values[name]}")
-    candidates = [Settings(algorithm=name) for name in values["algorithm"].split(",")]
-    used = setting_fields(SweepSettings).keys() | set().union(
-        *(resolve_settings(candidate).used for candidate in candidates)
-    )
+    candidates = [imply_again(Record(algorithm=name)) for name in values["algorithm"].split(",")]
+    used = setting_fields(SweepSettings).keys() | set().union(*(candidate.used for candidate in candidates))
     return CommandLine(values, default_search_space().present & used | flag_names, [])
 
 
@@ -112,7 +110,7 @@ def run_advise(command_line: CommandLine) -> int:
     line = line._replace(values=line.values | {"select": "accuracy_mean@validation", "select_megabytes": "inf"})
     if line.values["scheduler"]:  # the accelerators belong to the workers, which do not inherit this option
         jax.config.update("jax_platforms", "cpu")
-    execution.configure_jax(Settings(host_devices=line.values["host_devices"]), shares_run=False)
+    execution.configure_jax(Record(host_devices=line.values["host_devices"]), shares_run=False)
     with observe_waits(WaitDisplay()), open_sweep(line, sweep._Console()) as (line, context):
         return _search(command_line, line, limits, context)
 

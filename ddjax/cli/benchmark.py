@@ -71,7 +71,7 @@ from ddjax.benchmarks.settings import (
 )
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.errors import InputError
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.storage.files import write_atomically
 from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
@@ -100,7 +100,7 @@ def run_benchmark(command_line: CommandLine) -> int:
         rows = _run_jobs(planning_jobs(planned), tables.PLANNED, output, settings.include)
         legend = tables.PLANNED_LEGEND
     else:
-        execution = Settings(**{name: command_line.values[name] for name in PROCESS_FLAGS})
+        execution = Record(**{name: command_line.values[name] for name in PROCESS_FLAGS})
         rows = _run_jobs(measurement_jobs(settings, execution, workloads), tables.MEASURED, output, settings.include)
         legend = tables.MEASURED_LEGEND
     remarks = dict.fromkeys("\n".join(tables.describe_row(row)) for row in rows)

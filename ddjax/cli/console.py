@@ -16,7 +16,7 @@ def print_overview(built: Experiment, flag_names: Collection[str] = ()) -> None:
 
     Args:
       built: the experiment.
-      flag_names: names of the settings that the user gave; the overview lists any that have no effect.
+      flag_names: names of further settings to list as not used if they have no effect; the given ones are listed.
     """
     print("\n".join(describe_experiment(built, flag_names)))
 

@@ -149,7 +149,7 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
         print(f"note: --flagfile comes after {' '.join(replaced)}, and overrides it", file=sys.stderr)
     listed = [name for name, field in fields_of(Settings).items() if field.sweep is Sweep.LIST]
     grids = collect_grids(list_assignments(expanded), fields, listed)
-    return CommandLine(values, present, arguments, inherited_flags(argv[1:]), grids=grids)
+    return CommandLine(values, present, arguments, inherited_flags(argv[1:]), names_in_files(argv[1:]), grids=grids)
 
 
 def run_with_flags(

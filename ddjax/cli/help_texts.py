@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from ddjax.errors import unknown_name_error
 from ddjax.settings.fields import ADDED_SECTION, Field, stored_name
 from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
-from ddjax.settings.resolution import used_by
+from ddjax.settings.usage import used_by
 
 _EXAMPLE_ALGORITHMS = ["distillation", "student_distillation", "fedavg", "scaffold", "dsgd", "local"]
 _FEW = 6  # `--help` shows all flags of a command that has at most this many

@@ -25,7 +25,7 @@ from ddjax.errors import InputError
 from ddjax.reports.writing import write_report
 from ddjax.settings.fields import setting, stored_name
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 
@@ -91,7 +91,7 @@ def run_report(command_line: CommandLine) -> None:
         )
     folder = Path(arguments[0]).parent if Path(arguments[0]).is_file() else arguments[0].rstrip("/")
     output = settings.output_dir or f"{folder}/report"
-    goals = Settings(target_accuracy=settings.target_accuracy).target_accuracies()
+    goals = Record(target_accuracy=settings.target_accuracy).target_accuracies()
     options = {
         name: value for name in ("rows", "columns", "metric", "spread", "width") if (value := getattr(settings, name))
     }

@@ -31,7 +31,7 @@ def describe_own_loss(experiment: Experiment) -> Iterator[str]:
         meaning, alternative = "plain values", "--task=classification says logits of classes"
     yield (
         f"outputs    {shape}, {meaning}"
-        if settings.task or record["shape"][-1:] in ([], [1])
+        if settings.without_implied().task or record["shape"][-1:] in ([], [1])
         else f"outputs    {shape}, assumed to be {meaning}; {alternative}"
     )
 

@@ -10,13 +10,11 @@ import numpy as np
 from ddjax.algorithms.consensus.gathering import ANSWER
 from ddjax.algorithms.variants import UNCOMPRESSED_KINDS
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.construction.factory import for_parameters
 from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing import MIXERS
 from ddjax.mixing.messages import EXTRA, MASK, ROW, Message
 from ddjax.mixing.registry import FAULTS
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.settings import Settings
 from ddjax.simulation.accounting import LOST
 from ddjax.text.phrases import format_count
 from ddjax.text.units import format_bytes
@@ -92,7 +90,7 @@ def count_decisions(experiment: Experiment) -> int:
 
 def _list_contents(experiment: Experiment, batch: int) -> dict[str, str]:
     """Return kind of message → the algorithm's phrase for what it holds."""
-    entry = experiment.resolved.entry
+    entry = experiment.settings.entry
     task = experiment.population.groups[0].learner.task
     outputs = task.width or experiment.facts["outputs"]
     positions = count_decisions(experiment) // outputs if task.width else 1
@@ -110,18 +108,17 @@ def _list_contents(experiment: Experiment, batch: int) -> dict[str, str]:
 
 
 def _describe_record(experiment: Experiment, message: Message, batch: int) -> str:
-    entry, settings, _ = experiment.resolved
+    settings = experiment.settings
     forms = {**MIXERS.parse(settings.mixing).entry.contents, **_PARTS, ANSWER: "the reply to {value}"}
     content = _list_contents(experiment, batch).get(message.content, message.content)
     text = forms.get(message.form, "{value}").format(value=content)
-    return text + _name_compressor(
-        _find_compressor(settings, entry.mixes) if message.compressor is None else message.compressor
-    )
+    return text + _name_compressor(settings.compressor if message.compressor is None else message.compressor)
 
 
 def _describe_kind(experiment: Experiment, direction: str, kind: str, batch: int) -> str:
     """Describe a message of an algorithm that declares only its sizes."""
-    entry, settings, _ = experiment.resolved
+    settings = experiment.settings
+    entry = settings.entry
     sizes: Traffic = experiment.simulation.message_bytes
     size = getattr(sizes, direction)[kind]
     # The server sends the uncompressed value if some devices missed its last reply.
@@ -129,24 +126,18 @@ def _describe_kind(experiment: Experiment, direction: str, kind: str, batch: int
     name = kind.removeprefix(MISSED)
     contents = _list_contents(experiment, batch)
     forms = MIXERS.parse(settings.mixing).entry.contents
-    quantity = ""
+    compressor = settings.compressor
     if settings.parameters_every:
-        quantity = "parameters"
         text = f"{name}, every {format_count(settings.parameters_every, 'round').removeprefix('1 ')}"
-        settings = for_parameters(settings)
+        compressor = settings.parameter_compressor
     elif entry.mixes and name in forms and (name == "value" or name not in entry.contents):
-        quantity = entry.mixes
         text = forms[name].format(value=contents["value"])
     else:
         text = contents.get(name, name)
         is_compressed &= "compressor" in entry.taken and name not in UNCOMPRESSED_KINDS
     if is_compressed:
-        text += _name_compressor(_find_compressor(settings, quantity))
+        text += _name_compressor(compressor)
     return text + (", for each round that a returning device has missed" if kind.startswith(MISSED) else "")
-
-
-def _find_compressor(settings: Settings, quantity: str) -> str:
-    return settings.compressor or MIXERS.parse(settings.mixing).entry.usual.get(quantity, {}).get("compressor", "")
 
 
 def _name_compressor(spec: str) -> str:

@@ -1,6 +1,5 @@
 """Console output that describes a run at its start, and its results at its end."""
 
-import dataclasses
 import math
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -17,32 +16,28 @@ from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
 from ddjax.data.partitioning.partitions import describe_partition
 from ddjax.data.preprocessing.pretrained import list_encoders
-from ddjax.descriptions import customization, execution_strategies, privacy
-from ddjax.descriptions.messages import count_decisions, fault_lines, message_lines
+from ddjax.descriptions import customization, privacy
+from ddjax.descriptions.messages import fault_lines, message_lines
 from ddjax.experiments import result_rows
 from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.factory import black_pixel
 from ddjax.experiments.construction.inputs import device_groups, group_labels, weight_files
-from ddjax.experiments.construction.meshes import count_training_devices
 from ddjax.learning import TASKS
 from ddjax.learning.layers import mark_last_layer
-from ddjax.learning.optimizers import default_weight_decay, has_own_learning_rate
-from ddjax.learning.population import find_training_chunk
+from ddjax.learning.optimizers import has_own_learning_rate
 from ddjax.learning.tasks import OWN_TASK
 from ddjax.mixing.registry import ON_GRAPH
-from ddjax.models import by_name
+from ddjax.models import MODELS, by_name
+from ddjax.models.kernels.operations import explain_broken
 from ddjax.models.views import FeatureView
 from ddjax.schedules import is_complete_schedule
+from ddjax.settings.checks import list_ignored
 from ddjax.settings.fields import FLAG_NAMES, Role
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.resolution import (
-    IGNORED_NO_REFERENCE,
-    learns_from_reference,
-    select_entry,
-    unused_settings,
-)
+from ddjax.settings.record import REQUESTED, describe_decisions
+from ddjax.settings.usage import IGNORED_NO_REFERENCE, learns_from_reference, select_entry
 from ddjax.simulation import Evaluation
 from ddjax.simulation.summaries import ADDITIONAL_METRICS, drop_nan, format_score
 from ddjax.text.commands import command_invocation
@@ -53,13 +48,12 @@ from ddjax.text.units import (
     format_number,
     format_simulated_time,
 )
-from ddjax.types import working_dtype
 
 
 def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -> Iterator[str]:
-    """Yield the lines that are printed at the start of a run to show how ddjax interpreted the settings and the data.
+    """Yield the lines at the start of a run, which show how ddjax interpreted the settings and the data.
 
-    `present` names the settings that the user gave; those without effect are listed as not used.
+    Given settings without effect are listed as not used, including those among the names `present`.
     """
     settings = experiment.settings
     sizes = experiment.population.parameter_counts()
@@ -70,9 +64,9 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     )
     backend = jax.default_backend().upper()
     yield (f"{settings.algorithm} on {settings.dataset}, {format_count(settings.rounds, 'round')}, on a {backend}")
-    proxy = experiment.resolved.settings.proxy
+    proxy = experiment.settings.proxy
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
-    if server_model := experiment.resolved.settings.server_model:
+    if server_model := experiment.settings.server_model:
         role = "which makes all predictions" if experiment.algorithm.server_model else "which is not saved"
         yield f"  server     {server_model}, {role}"
     if settings.adapters:
@@ -84,11 +78,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     for line in (*_describe_outputs(experiment), *data_lines(experiment)):
         yield (f"  {line}")
     yield (f"  training   {_describe_training(experiment)}{_describe_reference_batch(experiment)}")
-    for line in describe_default_rate(experiment):
-        yield f"  {line}"
-    entry, _, used = experiment.resolved
-    if "polyak_limit" in entry.names or ("distillation_weight" in used and not ALGORITHMS.is_builtin(entry.name)):
-        yield f"  weight     {_describe_distillation_weight(experiment)}"
+    if text := _describe_distillation_weight(experiment):
+        yield f"  weight     {text}"
     if text := _describe_algorithm(experiment):
         yield (f"  algorithm  {text}")
     yield (f"  execution  {_describe_execution(experiment)}")
@@ -103,12 +94,10 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         )
     for line in describe_graph_notes(experiment):
         yield f"  {line}"
-    if "mixing" in experiment.resolved.used:
-        yield f"  mixing     {experiment.resolved.settings.mixing}"
-    if "consensus" in experiment.resolved.used:
+    if "mixing" in experiment.settings.used:
+        yield f"  mixing     {experiment.settings.mixing}"
+    if "consensus" in experiment.settings.used:
         yield f"  consensus  {_describe_consensus(experiment)}"
-    if "choco_step_size" in used and (text := _describe_choco_steps(experiment)):
-        yield f"  gossip     {text}"
     if experiment.problem.timing is not None:
         yield f"  clock      {_describe_clock(experiment)}"
     for line in fault_lines(experiment):
@@ -118,19 +107,13 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         yield (f"  byzantine  {settings.byzantine}, by {count}; scores are those of the honest devices")
     for line in message_lines(experiment, _reference_batch(experiment)):
         yield (f"  {line}")
-    as_run = dataclasses.replace(settings, partition=experiment.facts["examples"]["partition"])
-    unused = unused_settings(as_run, present)
+    yield from describe_decisions([settings.list_used().decisions])
+    unused = list_ignored(settings, present)
     if "reference_dataset" in unused:
         unused.remove("reference_dataset")
         yield f"  note       {IGNORED_NO_REFERENCE}"
     if unused:
         yield (f"  not used:  {', '.join(f'--{FLAG_NAMES.get(name, name)}' for name in unused)}")
-
-
-def describe_default_rate(experiment: Experiment) -> list[str]:
-    """Return a line that explains the default learning rate, if it is smaller than usual."""
-    default = experiment.default_rate
-    return [f"note       {default.note}"] if default and default.note else []
 
 
 def describe_graph_notes(experiment: Experiment) -> list[str]:
@@ -140,48 +123,39 @@ def describe_graph_notes(experiment: Experiment) -> list[str]:
 
 
 def _describe_distillation_weight(experiment: Experiment) -> str:
-    """Say whether the distillation weight is constant or has Polyak's limit, and why the limit cannot apply."""
-    entry, settings, used = experiment.resolved
+    """Say whether the distillation weight is constant or has Polyak's limit; empty if the run can have no limit."""
+    settings = experiment.settings
+    is_users = "distillation_weight" in settings.used and not ALGORITHMS.is_builtin(settings.entry.name)
+    if "polyak_limit" not in settings.entry.names and not is_users:
+        return ""
     weight = f"distillation weight {settings.distillation_weight:g}"
-    if "polyak_limit" in {*entry.names} - used:
+    if "polyak_limit" in {*settings.entry.names} - settings.used:
         return f"constant {weight}; Polyak's limit needs SGD without clipping or masks"
     if not settings.polyak_limit:
         return f"constant {weight}"
     is_limited = [group.learner.step_sizes is not None for group in experiment.population.groups]
     if not any(is_limited):
         return f"constant {weight}; Polyak's limit does not apply to models with BatchNorm"
-    limit = f"--polyak_limit={settings.polyak_limit:g}"
-    if experiment.default_rate and experiment.default_rate.limit_factor < 1:
-        limit += ", halved at the default learning rate"
-    text = f"{weight}, lowered in steps that would overshoot ({limit})"
+    text = f"{weight}, lowered in steps that would overshoot"
     return text if all(is_limited) else f"{text}, but constant for models with BatchNorm"
-
-
-def _describe_choco_steps(experiment: Experiment) -> str:
-    """Give the step size of compressed gossip for the main messages, and for parameters that are sent beside them."""
-    values = experiment.simulation.hyperparameters
-    mixers = {"": values, " for parameters": values.get(experiment.resolved.entry.parameter_mixer, {})}
-    origin = "" if experiment.settings.choco_step_size else "default "
-    steps = {purpose: numbers.get("choco_step_size") for purpose, numbers in mixers.items()}
-    return ", ".join(f"{origin}choco_step_size {step:g}{purpose}" for purpose, step in steps.items() if step)
 
 
 def _describe_clock(experiment: Experiment) -> str:
     """Name the hardware profile that decides what a run learns, and the range of the devices' times for a step."""
     steps = to_host(experiment.problem.timing.step)
-    default = "" if experiment.settings.clock else " (the default: log-normal speeds with σ = 1)"
     times = " to ".join(dict.fromkeys(map(format_simulated_time, (steps.min(), steps.max()))))
-    return f"{experiment.resolved.settings.clock}{default} decides what is learned; a local step takes {times}"
+    return f"{experiment.settings.clock} decides what is learned; a local step takes {times}"
 
 
 def _describe_outputs(experiment: Experiment) -> Iterator[str]:
     """Name the parameters of each model's head if the algorithm uses it, and say if a model returns probabilities."""
-    (entry, settings, _), problem = experiment.resolved, experiment.problem
+    settings = experiment.settings
+    problem = experiment.problem
     experiment.population.outputs_count(problem)  # calls each model
     for name, group in dict(
         zip(group_labels(settings, experiment.facts), experiment.population.groups, strict=True)
     ).items():
-        if "head" in entry.traits:
+        if "head" in settings.entry.traits:
             marked = by_name(mark_last_layer(group.learner, problem, settings.head))
             yield f"head       {name}: {join_names([key for key in marked if marked[key]], 12)}"
         if group.learner.returns_probabilities():
@@ -190,14 +164,14 @@ def _describe_outputs(experiment: Experiment) -> Iterator[str]:
 
 def _describe_algorithm(experiment: Experiment) -> str:
     """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
-    entry, settings, used = experiment.resolved
+    settings = experiment.settings
     fields = setting_fields(settings)
     elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "proxy", "head", "reference_known"}
     elsewhere.add("choco_step_size")
     return ", ".join(
         f"{fields[name].name} {value}"
-        for name in dict.fromkeys(entry.names)
-        if name in {*used, *entry.fixed} - elsewhere and fields[name].section != "Distillation"
+        for name in dict.fromkeys(settings.entry.names)
+        if name in {*settings.used, *settings.entry.fixed} - elsewhere and fields[name].section != "Distillation"
         if (value := getattr(settings, name)) and value != "uniform" and fields[name].role is not Role.EVALUATION
     )
 
@@ -215,11 +189,11 @@ def _describe_training(experiment: Experiment) -> str:
             text += f" ({settings.learning_rate_schedule})"
     if settings.learning_rate_warmup:
         text += f", warm-up of {format_count(settings.learning_rate_warmup, 'round')}"
-    if radius := experiment.resolved.settings.sam_radius:
+    if radius := experiment.settings.sam_radius:
         text += f", sharpness-aware with radius {radius:g}"
     if noise := settings.gradient_noise:
         text += f", gradient noise {noise:g}"
-    if decay := settings.weight_decay or default_weight_decay(settings.optimizer):
+    if decay := settings.weight_decay:
         text += f", weight decay {decay:g}"
     for name, words in ("l1_penalty", "L1 penalty"), ("nonconvex_penalty", "nonconvex penalty"):
         if weight := getattr(settings, name):
@@ -248,26 +222,16 @@ def _describe_weights(experiment: Experiment) -> list[str]:
 
 
 def _describe_execution(experiment: Experiment) -> str:
-    """Describe the execution strategies (ways to compute the same result at different speeds) that the run uses."""
-    settings, simulation = experiment.settings, experiment.simulation
-    training = count_training_devices(experiment.resolved)
-    models = []
-    for spec, group in zip(device_groups(settings, experiment.facts), experiment.population.groups, strict=True):
-        with jax.set_mesh(simulation.mesh):
-            chunk = find_training_chunk(experiment.population, group)
-        strategy = execution_strategies.model_strategy(
-            simulation, spec.model, min(group.size, training), chunk, 0, experiment.resolved.settings.convolution
-        )
-        models.append((spec.model, strategy._replace(examples=group.learner.micro_batch or None)))
-    mixes, messages = experiment.resolved.entry.mixes, None
-    if experiment.simulation.message_bytes.peer and mixes == "parameters" and len(experiment.population.groups) == 1:
-        messages = simulation.shapes.state.devices[0].params
-    elif experiment.simulation.message_bytes.peer and mixes not in ("", "parameters"):
-        shape = settings.devices, _reference_batch(experiment), count_decisions(experiment)
-        messages = jax.ShapeDtypeStruct(shape, working_dtype())
-    text = execution_strategies.describe_strategies(simulation, models, messages)["forms_picked"]
+    """Name the hardware of the run, and the reasons for which it may be slower than the user expects."""
+    settings = experiment.settings
+    mesh = experiment.simulation.mesh
+    accelerator = mesh.devices.flat[0]
+    text = f"{mesh.size} × {accelerator.device_kind}"
+    convolves = any(MODELS[group.model].convolutional for group in device_groups(settings))
+    if convolves and accelerator.platform == "cpu" and not settings.convolution and (reason := explain_broken()):
+        text += f"; convolutions are slow, because {reason}"
     cores = min(jax.device_count(), available_cores(), experiment.population.size)
-    if simulation.mesh.size < cores and not (settings.host_devices or settings.debug):
+    if mesh.size < cores and not (settings.host_devices or settings.debug):
         text += "; a round has too little work for more cores, which --host_devices overrides"
     return text
 
@@ -312,11 +276,11 @@ def data_lines(experiment: Experiment) -> list[str]:
     if (
         withheld
         and settings.evaluate_on != "training"
-        and not (settings.audit or learns_from_reference(experiment.resolved.entry))
+        and not (settings.audit or learns_from_reference(experiment.settings.entry))
         and not experiment.simulation.reads_reference()
     ):
         remedy = "set --reference_dataset=none"
-        if settings.reference_size:
+        if settings.get_origin("reference_size") in REQUESTED:
             remedy = f"leave out --reference_size and {remedy}"
         lines.append(
             f"note       {settings.algorithm} uses no reference set, but {examples['reference']:,} training examples "
@@ -459,7 +423,7 @@ def _describe_views(metadata: Metadata, views: int) -> list[str]:
 
 def _describe_consensus(experiment: Experiment) -> str:
     """Name the consensus rule, with the values of its parameters."""
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     rule = select_entry(settings.consensus, CONSENSUS)
     parts = [settings.consensus]
     for argument, name in rule.settings.items():
@@ -474,15 +438,15 @@ def _describe_consensus(experiment: Experiment) -> str:
 def _describe_reference_batch(experiment: Experiment) -> str:
     """Describe how many reference examples are drawn per round; an empty text if the algorithm draws none."""
     settings = experiment.settings
-    if "reference_batch_size" not in experiment.resolved.used:
+    if "reference_batch_size" not in experiment.settings.used:
         return ""
     total = len(experiment.problem.reference)
     drawn = _reference_batch(experiment)
     draws = settings.rounds * drawn / total
     times = f"{draws:,.0f}" if draws >= 10 else f"{draws:.2g}"
-    if "asynchronous" in experiment.resolved.entry.traits:
+    if "asynchronous" in experiment.settings.entry.traits:
         return f"; {drawn:,} of the {total:,} reference examples per job"
-    views = f", with the views {experiment.resolved.settings.views}" if "views" in experiment.resolved.used else ""
+    views = f", with the views {experiment.settings.views}" if "views" in experiment.settings.used else ""
     return (
         f"; {drawn:,} of the {total:,} reference examples per round{views}, each drawn about {times} times in the run"
     )

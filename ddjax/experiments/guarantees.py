@@ -46,7 +46,7 @@ def describe_privacy(experiment: Experiment) -> dict[str, Any]:
 
 def describe_client_privacy(experiment: Experiment) -> dict[str, Any]:
     """Return the guarantee of `--client_epsilon`, for `summary.json`; empty without that setting."""
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     if (noise := servers.client_noise_multiplier(settings)) is None:
         return {}
     return {
@@ -70,7 +70,7 @@ def _rounded_range(values: np.ndarray) -> list[float]:
 
 def list_unprotected(experiment: Experiment) -> list[str]:
     """List what the privacy guarantee does not cover."""
-    entry = experiment.resolved.entry
+    entry = experiment.settings.entry
     public = ["the size of each local dataset", "the format of the data", "the reference set and the test set"]
     if not entry.build.__module__.startswith("ddjax."):
         public.append(f"what {entry.name} reads from private examples outside its local steps")

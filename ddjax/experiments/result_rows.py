@@ -11,19 +11,16 @@ from typing import Any
 
 import numpy as np
 
-from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
 from ddjax.experiments import guarantees
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups, group_labels
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-
-# DROP find_scored_server_model
+from ddjax.learning.optimizers import has_own_learning_rate
 from ddjax.settings.functions import find_metrics
 from ddjax.settings.measurements import MEASUREMENTS, enabled_measurements
-from ddjax.settings.resolution import has_own_learning_rate
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation import Evaluation
 from ddjax.simulation.summaries import drop_nan, mean_and_worst, score_statistics
 
@@ -34,23 +31,22 @@ def device_owners(experiment: Experiment) -> list[str]:
     The list is empty if the dataset names no owners, or if the algorithm trains centrally on the pooled data.
     """
     owners = experiment.facts.get("owners")
-    return owners["devices"] if owners and "pooled" not in experiment.resolved.entry.traits else []
+    return owners["devices"] if owners and "pooled" not in experiment.settings.entry.traits else []
 
 
-def find_scored_server_model(settings: Settings) -> str:
+def find_scored_server_model(settings: Record) -> str:
     """Return the name of the server's model if it makes all predictions in place of the devices' models."""
-    entry = ALGORITHMS.parse(settings.algorithm).entry
-    return settings.server_model or entry.defaults["server_model"] if "server_predicts" in entry.traits else ""
+    return settings.server_model if "server_predicts" in settings.entry.traits else ""
 
 
-def _device_model_labels(settings: Settings, facts: Any) -> np.ndarray:
+def _device_model_labels(settings: Record, facts: Any) -> np.ndarray:
     """Return the `[N]` names of the scored models, with the feature view (subset of the inputs) if views differ."""
     if server_model := find_scored_server_model(settings):
         return np.full(settings.devices, f"{server_model} of the server")
     return np.repeat(group_labels(settings, facts), [group.size for group in device_groups(settings, facts)])
 
 
-def scores_by_model(settings: Settings, score: np.ndarray, facts: Any = None) -> dict[str, np.ndarray]:
+def scores_by_model(settings: Record, score: np.ndarray, facts: Any = None) -> dict[str, np.ndarray]:
     """Group the devices' non-NaN scores by architecture and by feature view (the input columns that a device sees).
 
     The result is empty if all devices have the same architecture and view.
@@ -61,7 +57,7 @@ def scores_by_model(settings: Settings, score: np.ndarray, facts: Any = None) ->
     return {name: values for name, values in scores.items() if len(values)}
 
 
-def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0, facts: Any = None) -> dict:
+def metrics_row(settings: Record, evaluation: Evaluation, reference: int = 0, facts: Any = None) -> dict:
     """Return the row of `metrics.csv` for one evaluation.
 
     Args:
@@ -122,7 +118,7 @@ def metrics_row(settings: Settings, evaluation: Evaluation, reference: int = 0, 
     }
 
 
-def measurement_columns(settings: Settings, evaluation: Evaluation, table: str) -> dict[str, Any]:
+def measurement_columns(settings: Record, evaluation: Evaluation, table: str) -> dict[str, Any]:
     """Return column → value for the measurements taken after training, such as the membership-inference attack.
 
     `table` is `"columns"` for the columns of `metrics.csv`, or `"by_device"` for those of `devices.csv`.
@@ -241,7 +237,7 @@ def targets_reached(rows: Collection[Mapping[str, Any]], targets: list[float]) -
     return evaluations
 
 
-def list_metric_directions(settings: Settings) -> dict[str, bool]:
+def list_metric_directions(settings: Record) -> dict[str, bool]:
     """Return name → whether higher is better, for the further scores that the user's metrics add to an evaluation."""
     metrics = find_metrics(settings, MEASUREMENTS)
     return {name + end: metrics[name].higher_is_better for name in metrics for end in ("", "_private", "_extra")}

@@ -157,9 +157,9 @@ class ScheduleGuard(Callback):
     def on_evaluation(self, run: RunState) -> None:
         """Compare the counts of the schedules with the steps that the rounds allow; raise `InputError` if ahead."""
         experiment = run.experiment
-        entry, settings, _ = experiment.resolved
+        settings = experiment.settings
         is_constant = settings.learning_rate_schedule == "constant" and not settings.learning_rate_warmup
-        if is_constant or ALGORITHMS.is_builtin(entry.name) or has_own_learning_rate(settings.optimizer):
+        if is_constant or ALGORITHMS.is_builtin(settings.entry.name) or has_own_learning_rate(settings.optimizer):
             return
         steps = experiment.population.steps_per_round(experiment.problem.private_indices.shape[1])
         allowed = 1.5 * max(run.evaluation.round, 1) * steps

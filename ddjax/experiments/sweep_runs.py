@@ -22,9 +22,7 @@ from ddjax.settings.parameters import (
     select_parameters,
     setting_fields,
 )
-from ddjax.settings.resolution import (
-    resolve_settings,
-)
+from ddjax.settings.record import IMPLIED, Record
 from ddjax.settings.settings import Settings
 
 
@@ -66,7 +64,7 @@ class SweepRun(NamedTuple):
 
     name: str
     label: str
-    settings: Settings
+    settings: Record
     values: dict[str, Any]
     grid: Grid = Grid({})
 
@@ -99,16 +97,17 @@ def split_copy(name: str) -> tuple[str, str]:
     return (name[: match.start()], match[0]) if match else (name, "")
 
 
-def used_values(settings: Settings) -> dict[str, Any]:
-    """Map every setting to the value that the run uses, or to `None` if the run does not use the setting."""
-    entry, effective, uses = resolve_settings(settings)
+def used_values(settings: Record) -> dict[str, Any]:
+    """Map every setting to the value that names the run, or to `None` if the run does not use the setting.
+
+    A value that follows from the others has its default here, because it may be known only when the run is built.
+    """
     values: dict[str, Any] = dict.fromkeys(LISTED)
     for key, field in setting_fields(settings).items():
-        if key in uses and field.sweep is Sweep.LIST:
-            values[field.name] = getattr(settings, key)
-    values |= {name: entry.fixed[name] for name in ("devices", "rounds") if name in entry.fixed}  # reports need them
-    if "exact_mean" in entry.traits:  # its default mixer stands for a tree or a server, depending on other settings
-        values["mixing"] = effective.mixing
+        if key in settings.used and field.sweep is Sweep.LIST:
+            values[field.name] = field.default if settings.get_origin(key) in IMPLIED else getattr(settings, key)
+    fixed = settings.entry.fixed
+    values |= {name: fixed[name] for name in ("devices", "rounds") if name in fixed}  # reports need them
     digests = [include_digests(settings.include), object_digests(settings.values())]
     if any(digests):
         values["include"] = ",".join(filter(None, digests))

@@ -30,6 +30,7 @@ from ddjax.figures.timeline_figure import render_timeline
 from ddjax.mixing import ATTACKS
 from ddjax.settings.fields import Role
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.record import Record
 from ddjax.settings.settings import Settings
 from ddjax.settings.titles import legend_title
 from ddjax.simulation.summaries import find_main_metrics, find_own_scores, is_percentage
@@ -211,7 +212,7 @@ def learning_curves(metrics: pd.DataFrame, config: Mapping[str, Any]) -> Figure:
     """
     if metrics.empty:
         raise InputError("the run has no evaluation yet, so there is no learning curve to draw")
-    flags = Settings().values() | config["flags"]
+    flags = Record().values() | config["flags"]
     columns = {str(name): values.to_numpy(float, na_value=np.nan) for name, values in metrics.items()}
     columns["megabytes"] = _megabytes_per_device(columns, int(flags["devices"]))
     groups = _group_seeds([(flags, columns)])
@@ -326,7 +327,7 @@ def plot_partition(figure: Path, run: Path) -> None:
     extension = find_figure_format(figure)
     config = _read_run_config(run)
     flags = config["flags"]
-    spec = flags["partition"] or (config.get("picked") or {}).get("partition", "")
+    spec = flags["partition"]
     name, colon, argument = spec.partition(":")
     title = f"{Path(flags['dataset']).name}, partition {name}{colon}{Path(argument).name}"
     if name in PARTITIONS and "dirichlet_alpha" in PARTITIONS[name].uses:

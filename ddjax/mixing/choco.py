@@ -67,8 +67,8 @@ MIXERS.add(
         choco,
         contents={"difference": "difference of {value}"},
         settings={"compressor": "compressor", "step_size": "choco_step_size"},
-        # One hundredth of the entries is enough for parameters, but too little for soft decisions. New runs
-        # replace these step sizes with those of `construction.choco_steps`.
+        # One hundredth of the entries is enough for parameters, but too little for soft decisions. The step sizes
+        # are for users' copies of this entry; `construction.choco_steps` estimates those of the entry itself.
         usual={
             "parameters": {"compressor": "top_k:0.01", "choco_step_size": 0.04},
             "soft_decisions": {"compressor": "top_k:0.1", "choco_step_size": 0.4},

@@ -16,6 +16,7 @@ from ddjax.settings.grids import FORMULAS, LABEL
 from ddjax.settings.parameters import list_shipped_fields, setting_fields
 from ddjax.settings.settings import Settings
 from ddjax.simulation.summaries import find_direction
+from ddjax.sweeps.tables import AUTOMATIC, FIXED
 
 _FLOATS = {name for name, field in list_shipped_fields(Settings).items() if field.kind in (float, object)}
 
@@ -54,7 +55,7 @@ def find_settings(sources: Sequence[Source]) -> tuple[list[str], list[str]]:
     A setting is a column that ddjax or the record of a sweep knows as one, a tag, which is any other column of texts,
     or a column of numbers without which several runs would have the same settings.
     """
-    columns = {name for source in sources for name in source.results} - {"cell", "status", "round"}
+    columns = {name for source in sources for name in source.results} - {"cell", "status", "round", AUTOMATIC, FIXED}
     recorded = [name for source in sources for name in source.record.settings]
     unmeasured = {name for name in columns if find_direction(name) is None}
     registered = [name for name in (*setting_fields(Settings), LABEL, FORMULAS) if name in unmeasured]

@@ -1,18 +1,16 @@
 """Words for the conditions under which the runs of a report ran, such as privacy, attacks and lost messages."""
 
-import contextlib
 import re
 
 import pandas as pd
 
-from ddjax.algorithms import ALGORITHMS
-from ddjax.errors import InputError
-from ddjax.mixing import MIXERS
+from ddjax.reports.decided import show_decided
 from ddjax.reports.read import find_rule_title, find_title
 from ddjax.reports.variables import MODEL
 from ddjax.settings.conditions import ABSENT, PRIVACY, is_in_force
 from ddjax.settings.fields import FLAG_NAMES, builtin_fields
 from ddjax.settings.grids import LABEL
+from ddjax.settings.record import DEFAULTS
 from ddjax.settings.settings import Settings
 from ddjax.settings.titles import legend_title, value_title
 
@@ -60,20 +58,7 @@ def describe_tick(runs: pd.DataFrame, x: str, tick: float) -> str:
 
 
 def values_as_run(runs: pd.DataFrame, name: str) -> pd.Series:
-    """Return each run's value of a setting, with the value that applied in place of a blank condition.
-
-    That value is the one that the algorithm fixes or that its mixer chooses, or else the default.
-    """
+    """Return each run's value of a setting; a blank condition gets the value that is fixed, or else the default."""
     if name not in ABSENT or builtin_fields(Settings)[name].section == "Privacy" or name == "clipping_norm":
         return runs[name]
-
-    def applied(run: dict[str, str]) -> str:
-        with contextlib.suppress(InputError):  # a user's component, which a report never imports
-            entry = ALGORITHMS.parse(run["algorithm"]).entry
-            mixer = MIXERS.parse(entry.fixed.get("mixing") or run.get("mixing") or "average").entry
-            if value := entry.fixed.get(name) or mixer.usual.get(entry.mixes, {}).get(name):
-                return str(value)
-        return str(getattr(Settings, name))
-
-    flags = runs.filter(["algorithm", "mixing"]).to_dict("records")
-    return pd.Series([text or applied(run) for text, run in zip(runs[name], flags, strict=True)], runs.index)
+    return runs[name].mask(runs[name] == "", show_decided(runs, [name])[name].replace("", str(DEFAULTS[name])))

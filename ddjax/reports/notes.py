@@ -7,13 +7,14 @@ import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_formula_flags
+from ddjax.reports.decided import AS_DECIDED, AUTO, show_decided
 from ddjax.reports.labels import name_setting, privacy_in_force, setting_title, short_title, values_as_run
 from ddjax.reports.measures import report_measures
 from ddjax.reports.read import NUMBERS, ResultTable, find_title, read_example_counts
 from ddjax.reports.variables import WHOLE_RUN
 from ddjax.settings.conditions import ABSENT, BINDING, PRIVACY, TRAINING, escapes_condition, find_withheld
 from ddjax.settings.distillation_weight import describe_weight_rule
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import DEFAULTS
 from ddjax.settings.titles import legend_title
 from ddjax.simulation.summaries import find_direction
 from ddjax.text.phrases import format_count, join_with_and
@@ -57,11 +58,11 @@ def _describe_conditions(results: ResultTable, runs: pd.DataFrame, stated: Seque
     for name in ABSENT:
         if name in (*stated, *results.picked, *BINDING, "delta", "clipping_norm") or name not in results.names:
             continue
-        values = {*runs[name]}
+        values = {*runs[name].where(runs.get(AS_DECIDED.format(name), "") != runs[name], "")}
         if not any(values):
             continue
         ran = values_as_run(runs, name)
-        without = runs[(runs[name] == "") & (ran == str(getattr(Settings, name)))]
+        without = runs[(runs[name] == "") & (ran == str(DEFAULTS[name]))]
         algorithms = [
             algorithm
             for algorithm in without["algorithm"].unique()
@@ -94,10 +95,14 @@ def _describe_withheld_training(results: ResultTable, runs: pd.DataFrame) -> lis
 
 
 def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
-    names = [name for name in list_differing(results, runs) if name not in stated]
+    shown = [name for name in stated if AUTO not in {*runs.get(name, ())}]
+    runs = show_decided(runs, [name for name in results.names if name not in shown])
+    # Unlike another setting that only some algorithms have, a condition such as compression sets them apart.
+    imposed = [name for name in ABSENT if any(runs.get(AS_DECIDED.format(name), ())) and runs[name].nunique() > 1]
+    names = [name for name in dict.fromkeys([*list_differing(results, runs), *imposed]) if name not in shown]
     texts = [name_setting(name) for name in names]
     if len(names) <= _MOST_DETAILED:
-        pairs = zip(texts, (_list_values(runs, name, stated) for name in names), strict=True)
+        pairs = zip(texts, (_list_values(runs, name, shown) for name in names), strict=True)
         texts = [text if len(listing) > _LONGEST_LISTING else f"{text} ({listing})" for text, listing in pairs]
     return [f"The runs also differ in {join_with_and(texts)}."] if names else []
 

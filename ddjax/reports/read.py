@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
+from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS
 from ddjax.changes.trace_changes import TRACES, match_traces
 from ddjax.errors import InputError
 from ddjax.reports.columns import find_settings, format_setting, format_settings, read_numbers
-from ddjax.reports.default_rates import RATE, describe_unequal_rates
+from ddjax.reports.decided import AS_DECIDED, AUTO, name_common_values, set_decided_aside
 from ddjax.reports.measures import report_measures
 from ddjax.reports.record import REMEDY, RunRecord, explain_read_errors
 from ddjax.reports.sources import Source, leave_out_interrupted, read_source
@@ -23,6 +24,7 @@ from ddjax.simulation.summaries import find_main_metrics, find_own_scores, metri
 from ddjax.storage.configs import read_config
 from ddjax.studies.wording import Fit
 from ddjax.sweeps.statistics import total_traffic_bytes
+from ddjax.sweeps.tables import AUTOMATIC, FIXED
 
 # Name of a column like a flag's, which tells runs apart if files or Python objects of one name had different contents.
 VERSION = "input_version"
@@ -102,10 +104,11 @@ def find_title(runs: pd.DataFrame, algorithm: str) -> str:
     """
     members = runs[runs["algorithm"] == algorithm]
     title = next(iter(members[TITLE].dropna() if TITLE in runs else ()), None) or algorithm_title(algorithm)
-    if {*members.get("mixing", ())} == {"choco"}:
+    fixed = ALGORITHMS.own[algorithm].fixed if algorithm in ALGORITHMS.own else {}
+    if {*members.get("mixing", ())} == {"choco"} and "mixing" not in fixed:
         title = f"{title} with CHOCO"
     rules = {*members.get("consensus", ())}
-    if len(rules) != 1 or rules <= {"", "gradient"}:
+    if len(rules) != 1 or rules <= {"", "gradient", fixed.get("consensus")}:
         return title
     (rule,) = rules
     rule_title = find_rule_title(members, rule)
@@ -169,10 +172,10 @@ def _show_formulas(runs: pd.DataFrame, names: list[str]) -> tuple[pd.DataFrame, 
 def _split_results(source: Source, names: list[str]) -> tuple[str, pd.DataFrame, pd.DataFrame]:
     """Return the metric, the runs with their status and settings as texts, and the evaluations of the finished runs."""
     results, record = source.results, source.record
-    texts = format_settings(results[["cell", "status", *names]])
+    texts = format_settings(results.filter(["cell", "status", *names, AUTOMATIC, FIXED]))
     owners = texts.groupby([*texts], sort=False).ngroup()
-    runs = texts[~owners.duplicated()]
-    runs = pd.concat([runs, _list_failed_runs(source, runs)], ignore_index=True).fillna("")
+    runs = set_decided_aside(texts[~owners.duplicated()])
+    runs = pd.concat([runs, _list_failed_runs(source, runs)], ignore_index=True).fillna("").copy()  # in few blocks
     reasons = {row["cell"]: row["reason"] for row in record.failures}
     runs["reason"] = [reasons.get(run, "") for run in runs["cell"]]
     runs["time"] = runs["cell"].map(record.times).astype(float)
@@ -200,8 +203,9 @@ def _list_failed_runs(source: Source, runs: pd.DataFrame) -> pd.DataFrame:
     rows = [row for row in source.record.failures if row["status"] == "failed"]
     if not rows:
         return runs[:0]
-    failed = format_settings(pd.DataFrame(rows).filter(runs.columns))
-    configurations = runs.drop(columns=["cell", "status", "seed"]).drop_duplicates()
+    failed = set_decided_aside(format_settings(pd.DataFrame(rows))).filter(runs.columns)
+    decided = [*map(AS_DECIDED.format, runs)]
+    configurations = runs.drop(columns=["cell", "status", "seed", *decided], errors="ignore").drop_duplicates()
     is_filtered = source.is_table and source.record.runs.keys() - {*runs["cell"]}
     return failed.merge(configurations, how="inner" if is_filtered else "left")
 
@@ -222,14 +226,13 @@ def _join_final_values(runs: pd.DataFrame, evaluations: pd.DataFrame, metric: st
 
 
 def _join_run_records(runs: pd.DataFrame, records: Mapping[str, RunRecord]) -> pd.DataFrame:
-    """Add the columns `_INPUTS`, `_REVISION`, `RULE_TITLE` and `RATE`."""
+    """Add the columns `_INPUTS`, `_REVISION` and `RULE_TITLE`."""
     # A failed run has no record, but all runs of a sweep read the same version of an input.
     common = {key: digest for record in records.values() for key, digest in record.inputs.items()}
-    rows = [records.get(run) or RunRecord(0, common, {}) for run in runs.index]
+    rows = [records.get(run) or RunRecord(0, common) for run in runs.index]
     runs[_INPUTS] = pd.Series([row.inputs for row in rows], runs.index)
     runs[_REVISION] = [row.revision for row in rows]
     runs[RULE_TITLE] = [row.rule_title or None for row in rows]
-    runs[RATE] = np.array([row.automatic.get("learning_rate") for row in rows], float)
     return runs
 
 
@@ -249,9 +252,9 @@ def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.D
     names = [name for name in (*columns[: columns.index("bytes_budget")], *picked) if name in runs]
 
     def keys(table: pd.DataFrame) -> pd.MultiIndex:
-        # The two tables can write a number or an unused setting differently.
+        # The two tables can write a number, an unused setting or an automatic one differently.
         texts = _blank_zero_epsilons(format_settings(table[names]))
-        return pd.MultiIndex.from_frame(texts.replace("none", ""))
+        return pd.MultiIndex.from_frame(texts.replace(["none", AUTO, "0", "0.0"], ""))
 
     return runs[keys(runs).isin(keys(choices[choices["bytes_budget"] == "inf"]))], frozenset(picked)
 
@@ -371,6 +374,8 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     sources = [*map(read_source, sources)]
     settings, tags = find_settings(sources)
     sweeps = [_tabulate_source(source, settings) for source in sources]
+    tables = name_common_values([sweep.cells for sweep in sweeps], settings)
+    sweeps = [sweep._replace(cells=table) for sweep, table in zip(sweeps, tables, strict=True)]
     sweeps = _tell_namesakes_apart(_mark_outdated_runs(_tell_versions_apart(sweeps)))
     metric = _common_metric(sweep.metric for sweep in sweeps)
     names = [*dict.fromkeys(name for sweep in sweeps for name in (*settings, *sweep.names) if name != FORMULAS)]
@@ -381,10 +386,9 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
         raise InputError(f"no run has finished successfully; {str(reasons)!r} has the reasons")
     evaluations = _merge_evaluations(sources, sweeps, copies)
     warnings += [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
-    warnings += describe_unequal_rates(runs, names)
     origins = {str(run): sweeps[number] for run, number in runs[_SOURCE].items()}
     folders = {run: path for sweep in reversed(sweeps) for run, path in sweep.folders.items()}
-    runs = runs.drop(columns=[_INPUTS, _REVISION, _SOURCE, _RUN, RATE])
+    runs = runs.drop(columns=[_INPUTS, _REVISION, _SOURCE, _RUN])
     runs, evaluations = _join_final_values(runs, evaluations, metric)
     return ResultTable(
         metric=metric,
@@ -414,9 +418,6 @@ def _list_copies(sweeps: Sequence[ResultTable], names: list[str]) -> pd.DataFram
     planned = [run for sweep in sweeps for run in sweep.about[0]["cells"]]
     positions = runs.index.map({run: number for number, run in enumerate(planned)})
     runs = runs.iloc[np.argsort(positions.to_numpy(float), kind="stable")].reset_index(names="cell")
-    has_other_default = runs[RATE].dropna().ne(0.05).any()
-    if sweeps[0].metric == "accuracy" and not has_other_default and "0.05" in set(runs.get("learning_rate", ())):
-        runs["learning_rate"] = runs["learning_rate"].replace("0.0", "0.05")  # the default, in two notations
     runs = runs.iloc[np.lexsort([-runs[_REVISION], runs["status"] != "done"])]
     same_runs = runs.groupby([name for name in names if name != "target_accuracy"], sort=False)
     return runs.assign(**{_RUN: same_runs["cell"].transform("first")})

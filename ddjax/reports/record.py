@@ -16,6 +16,7 @@ from ddjax.changes.trace_changes import TRACES
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import PLAN, WARNINGS
 from ddjax.settings.grids import FORMULAS, parse_formulas
+from ddjax.settings.record import is_automatic
 from ddjax.storage.files import find_newest, unescape_formula
 from ddjax.storage.migration.corrections import Job, describe_errors, examine_runs
 from ddjax.storage.migration.names import rename_columns
@@ -23,7 +24,7 @@ from ddjax.sweeps.stored_plan import StoredPlan, read_configs
 
 REMEDY = "; to restore it, repeat the command of the sweep"
 _ORIGIN = {"command": "", "versions": {}, "backend": "unknown", "accelerators": []}
-_ATTRIBUTE = "ddjax"
+_ATTRIBUTE = "ddjax_record"
 
 
 class RunRecord(NamedTuple):
@@ -32,7 +33,6 @@ class RunRecord(NamedTuple):
     Attributes:
       revision: the `REVISION` with which the run began.
       inputs: name → digest, for each file, dataset in memory and piece of the user's code.
-      automatic: name → value, for the settings that ddjax chose, such as the size of the reference set.
       warnings: what the run warned of when it began, such as weak settings.
       saw_labels: whether the algorithm got the labels of the reference set.
       rule_title: the title of the user's consensus rule, if it has one.
@@ -43,7 +43,6 @@ class RunRecord(NamedTuple):
 
     revision: int
     inputs: dict[str, str]
-    automatic: dict[str, Any]
     warnings: Sequence[str] = ()
     saw_labels: bool = False
     rule_title: str = ""
@@ -94,7 +93,6 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
         name: RunRecord(
             config.get("revision", 0),
             _list_inputs(config, present, traces),
-            config.get("picked") or {},
             config.get("warnings", ()),
             config.get("data", {}).get("reference", {}).get("labels", False),
             config.get("rule_title", ""),
@@ -171,7 +169,8 @@ def _list_levels(runs: Iterable[dict[str, Any]]) -> dict[str, list[str]]:
     levels: dict[str, dict[str, None]] = {}
     for values in runs:
         for name, value in (values | parse_formulas(values.get(FORMULAS))).items():
-            levels.setdefault(name, {})["" if value is None else str(value)] = None
+            if not is_automatic(name, value):
+                levels.setdefault(name, {})["" if value is None else str(value)] = None
     return {name: [*texts] for name, texts in levels.items() if len(texts) > 1}
 
 

@@ -1,6 +1,5 @@
 """Readers of the sources of a report: the folders and URLs of sweeps and runs, runs in memory, and tables."""
 
-import dataclasses
 import hashlib
 import os
 from collections.abc import Sequence
@@ -19,18 +18,18 @@ from ddjax.reports.record import (
     read_record,
     read_texts,
 )
-from ddjax.settings.fields import Role
-from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.record import Origin
 from ddjax.settings.settings import Settings
 from ddjax.storage.configs import holds_run, holds_sweep
 from ddjax.storage.files import find_newest
 from ddjax.storage.migration.names import rename_columns
 from ddjax.storage.migration.origins import ORIGIN
 from ddjax.storage.mirror import Mirror, download_folder
+from ddjax.storage.stored_settings import list_requested_flags
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import BUILTIN_LISTED
 from ddjax.sweeps.stored_plan import StoredPlan, read_plan
-from ddjax.sweeps.tables import Results, read_tables
+from ddjax.sweeps.tables import Results, read_tables, show_values_as_run
 from ddjax.text.phrases import format_count
 from ddjax.trained.run import TrainedRun
 
@@ -126,24 +125,22 @@ def _read_run(run: TrainedRun) -> Source:
     config = run._config
     summary = run.summary  # refuses an unfinished run
     metrics = run.metrics
+    decisions = run.settings.decisions
+    requested = list_requested_flags(config) | {name: config["flags"][name] for name in ("devices", "rounds")}
+    fixed = {name for name, decision in decisions.items() if decision.origin is Origin.FIXED} - {"devices", "rounds"}
     flags = {
-        name: value for name, value in config["flags"].items() if name in BUILTIN_LISTED or name not in vars(Settings)
+        name: value if name in decisions.keys() - fixed else None
+        for name, value in requested.items()
+        if name in BUILTIN_LISTED or name not in vars(Settings)
     }
-    try:
-        used = resolve_settings(dataclasses.replace(Settings(), **{name: flags[name] for name in BUILTIN_LISTED})).used
-        flags |= {name: "" for name in BUILTIN_LISTED if name not in used}
-    except InputError:  # the run used a component of the user's, which a report never imports
-        flags |= {
-            name: ""
-            for name, field in BUILTIN_LISTED.items()
-            if field.role is Role.HYPERPARAMETER and flags[name] == field.default
-        }
     flags |= {
         "include": config["include"] + config.get("objects", ""),
         "target_accuracy": config["flags"]["target_accuracy"],
     }
     name = f"{flags['algorithm']}-{hashlib.sha256(repr(flags).encode()).hexdigest()[:10]}"
-    results = pd.DataFrame({"cell": name, "status": "done", **flags}, metrics.index).join(metrics)
+    results = pd.DataFrame(
+        {"cell": name, "status": "done", **show_values_as_run(flags, decisions)}, metrics.index
+    ).join(metrics)
     if "spectral_gap" not in flags:  # a user's setting may be older than this column
         results = results.assign(spectral_gap=summary.get("spectral_gap")).astype({"spectral_gap": float})
     record = make_record(str(run.path or ""), {**config, "command": "train"}, {name: config})

@@ -12,6 +12,7 @@ import pandas as pd
 from ddjax.models import MODELS
 from ddjax.registry import partition_spec
 from ddjax.reports.curves import Curves
+from ddjax.reports.decided import show_decided
 from ddjax.reports.labels import describe_absence, name_setting, setting_title
 from ddjax.reports.measures import report_measures
 from ddjax.reports.quantities import describe_column
@@ -184,15 +185,15 @@ def _settings_table(sweep: ResultTable, curves: Curves) -> Table:
     A value that holds for only some curves, such as a tuned learning rate, is followed by their names.
     """
     runs = curves.cells[curves.cells["status"] != "failed"]
+    as_run = show_decided(runs, sweep.names)
     fields = builtin_fields(Settings)
-    automatic = {run: record.automatic for run, record in sweep.records.items()}
     titles = runs["curve"].map(lambda curve: legend_title(curves.labels[curve]))
     rows = []
     for name in sweep.names:
         field = fields.get(name)
         if name in (curves.x, "seed", "include", *curves.naming) or (field and field.section == "Execution"):
             continue
-        values = pd.Series({run: str(automatic.get(run, {}).get(name, text)) for run, text in runs[name].items()})
+        values = as_run[name]
         if field and name not in sweep.picked:
             values = values.mask((values == str(field.default)) & _is_idle_default(name, field.default, runs), "")
         users = {value: members.index for value, members in values[values != ""].groupby(values, sort=False)}

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.reports.decided import show_decided
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.record import RunRecord
 from ddjax.settings.fields import FLAG_NAMES, builtin_fields, stored_name
@@ -114,12 +115,9 @@ def match_value(results: ResultTable, name: str, value: str) -> pd.Series:
     """Return which runs have a value as it was written, as their formula gave it, or as ddjax chose it."""
     runs = results.cells
     texts = runs[name]
-    automatic = [
-        str(results.records[run].automatic.get(name)) if run in results.records else None for run in runs.index
-    ]
     number = pd.to_numeric(pd.Series([value]), errors="coerce")[0]
     matches = pd.Series(False, runs.index)
-    for spelling in (texts, runs.get(NUMBERS.format(name), texts), pd.Series(automatic, runs.index)):
+    for spelling in (texts, runs.get(NUMBERS.format(name), texts), show_decided(runs, [name])[name]):
         matches |= (spelling == value) | np.isclose(pd.to_numeric(spelling, errors="coerce"), number, 1e-11, 0)
     if value.lower() in ("true", "false"):
         matches |= texts.isin([value.capitalize(), "1" if value.lower() == "true" else "0"])

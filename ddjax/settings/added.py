@@ -9,6 +9,7 @@ from ddjax.registry import Parameter
 from ddjax.settings.fields import ADDED_SECTION, FLAG_NAMES, builtin_fields, stored_name
 from ddjax.settings.measurements import MEASUREMENTS
 from ddjax.settings.parameters import ADDED_SETTINGS, make_field
+from ddjax.settings.record import Record
 from ddjax.settings.settings import Settings
 from ddjax.version import __version__
 
@@ -50,8 +51,8 @@ def add_setting(
     Examples:
       >>> from ddjax.experiments import Settings, add_setting
       >>> add_setting("pull_strength", 0.1, "Weight of the pull toward the start of the round.", minimum=0)
-      >>> Settings().pull_strength, Settings(pull_strength=0.5).pull_strength
-      (0.1, 0.5)
+      >>> Settings(pull_strength=0.5)
+      Settings(pull_strength=0.5)
     """
     if stored_name(name) in builtin_fields(Settings):
         raise InputError(
@@ -70,7 +71,7 @@ def add_setting(
 
 
 def check_parameter_name(name: str) -> None:
-    """Raise `InputError` if a name is that of a method of `Settings`, or of an option of the data or a measurement."""
+    """Raise `InputError` if a name is that of a method of `Record`, or of an option of the data or a measurement."""
     options = {*ReadOptions._fields, *SplitOptions._fields, *MEASUREMENTS, *FLAG_NAMES.values()}
-    if name not in builtin_fields(Settings) and (hasattr(Settings, name) or name in options):
+    if name not in builtin_fields(Settings) and (hasattr(Record, name) or name in {*options, "decisions"}):
         raise InputError(f"ddjax {__version__} uses the name {name!r} for an option or a column; rename your setting")

@@ -13,7 +13,8 @@ from ddjax.networks.topology import alternating
 from ddjax.registry import Argument
 from ddjax.settings.fields import Field
 from ddjax.settings.formulas import DEVICES, evaluate_formula, mentions_devices
-from ddjax.settings.parameters import replace_settings, setting_fields
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.record import Decision, Decisions, Origin, Record
 from ddjax.settings.settings import Settings
 
 
@@ -27,7 +28,7 @@ def find_common_size(topologies: Iterable[str]) -> int | None:
     return sizes.pop() if len(sizes) == 1 else None
 
 
-def list_formulas(settings: Settings) -> dict[str, str]:
+def list_formulas(settings: Record) -> dict[str, str]:
     """Return name → text, for the settings that are formulas in `N`, or topologies with such arguments."""
     values = {
         field.name: getattr(settings, key) for key, field in setting_fields(settings).items() if field.takes_formula
@@ -46,29 +47,29 @@ def is_formula(name: str, value: Any) -> bool:
     return _has_formula(value) if name == "topology" else field is not None and field.takes_formula
 
 
-def apply_formulas(settings: Settings, checks: bool = True) -> Settings:
-    """Replace each formula in `N` by its value; with `checks`, refuse a value that the setting cannot have.
+def compute_formulas(settings: Record, checks: bool = True) -> Decisions:
+    """Yield the value of each formula in `N`; with `checks`, refuse a value that the setting cannot have.
 
     Raises:
       InputError: a formula is malformed, or gives no finite number. The message has the formula and `N`.
     """
     fields = {field.name: field for field in setting_fields(settings).values()}
-    changes: dict[str, Any] = {}
     for name, text in list_formulas(settings).items():
         field = fields[name]
         fields["devices"].check(settings.devices)
+        value: Any
         try:
             if name == "topology":
-                changes[name] = _apply_to_topology(text, settings.devices)
+                value = _apply_to_topology(text, settings.devices)
                 if checks:
-                    TOPOLOGIES.parse(changes[name])
+                    TOPOLOGIES.parse(value)
             else:
-                changes[name] = _apply_to_number(text, settings.devices, field)
+                value = _apply_to_number(text, settings.devices, field)
                 if checks:
-                    field.check(changes[name])
+                    field.check(value)
         except InputError as error:
             raise InputError(f"--{field.flag}={text} with N = {settings.devices}: {error}") from None
-    return replace_settings(settings, changes) if changes else settings
+        yield name, Decision(value, Origin.FORMULA, f"{text} gives this with N = {settings.devices}")
 
 
 def describe_formula(name: str, text: str, values: Mapping[int, Any]) -> str:

@@ -39,7 +39,7 @@ class Sweep(enum.Enum):
     NEVER = "not at all"
 
 
-# What settings may alter, so that a measurement has to know whether it still holds.
+# The kinds of change that a setting can make to a run. Each measurement lists those that it supports.
 ALTERED = {
     "data": "Inputs have a feature shift, or some examples belong to new devices.",
     "messages": "Byzantine devices send other values than their own.",
@@ -95,22 +95,23 @@ class Field:
       names_files: whether a value can name files, which the workers of a cluster must then have.
       needs_any: names of settings of which one must be set for this setting to have an effect.
       needs_classes: whether the setting applies only to classification.
-      displaces: names of the settings whose `--recommended` values no longer apply if the user gives this setting.
+      displaces: names of the settings whose `--recommended` values apply only if this setting has its default or
+        its recommended value.
       takes_sparse: whether the setting works with sparse inputs; otherwise, a run that uses it gets dense inputs.
       is_omitted_at_zero: whether the program leaves out the operations of this hyperparameter if it is 0.
       is_strategy: whether the setting is an execution strategy, which `--autotune` may choose.
       destabilizes: whether too large a value makes runs diverge, so that their error message names the setting.
       absence: if the setting imposes an experimental condition, the words for a run without it, such as `no attack`. A
         report says which algorithms ran without the condition.
-      blank_is_value: whether a run that does not use the setting differs from runs with any value of it, so that a
-        table must not repeat that run under each value. This also holds for each setting with an `absence`.
+      blank_is_value: whether a table gives the runs that ignore this setting their own column, instead of repeating
+        them under each value of the setting. A setting with an `absence` is always treated in this way.
       neutral: the value that has no effect, if that is neither 0 nor an empty text.
-      is_binding: whether a result without this condition would be mistaken for a guarantee, so that an algorithm must
-        not ignore it.
-      concerns_messages: whether the condition cannot touch an algorithm that sends nothing.
+      is_binding: whether an algorithm that cannot apply the condition is refused. Otherwise, readers would believe that
+        its results are private or robust.
+      concerns_messages: whether the condition affects only messages, and therefore has no effect on local training.
       privacy_level: what the guarantee of a privacy setting protects, such as `client-level`.
-      default_text: the words by which the help describes the default, if giving that value has another effect.
-      zero_means: the word that labels show for the value 0, such as `auto`.
+      default_text: description of the default in the help, if `default` alone would mislead.
+      zero_means: the word for the value 0 or the empty text, such as `all`. With `auto`, a rule chooses the value.
       symbol: the symbol that labels show instead of the name, such as `α`.
       is_self_explanatory: whether labels show a value without the name of the setting, as with `ring`.
       idle_warning: why a `shared` setting has no effect on some runs. They then warn, and a grid accepts it, too.
@@ -165,9 +166,13 @@ class Field:
 
     @property
     def takes_formula(self) -> bool:
-        """Whether a formula in `N` may stand for the number; `complete_settings` computes it."""
+        """Whether a formula in `N` may stand for the number; a rule computes its value."""
         is_of_run = self.sweep is Sweep.LIST and self.role not in (Role.SEED, Role.OUTPUT)
         return self.kind in (int, float) and is_of_run and self.name != "devices"
+
+    def is_automatic(self, value: Any) -> bool:
+        """Return whether a value only asks ddjax to choose one, as a learning rate of 0 does."""
+        return self.zero_means == "auto" and not isinstance(value, bool) and value == self.default
 
     def _is_deferred(self, value: Any) -> bool:
         return (self.kind is float and isinstance(value, Deferred)) or (mentions_devices(value) and self.takes_formula)

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -29,6 +29,21 @@ from ddjax.settings.grids import (
 from ddjax.settings.objects import ObjectNames
 
 
+class Converted(NamedTuple):
+    """The result of `convert_keywords`.
+
+    Attributes:
+      values: stored name → value, for the settings that are given or that the objects imply. The value of `grid` is a
+        tuple of `Grid`s.
+      from_file: names of the settings that only the flag file gives.
+      inherited: names of the settings from the flag file that may have no effect (see `GivenSettings.inherited`).
+    """
+
+    values: dict[str, Any]
+    from_file: frozenset[str]
+    inherited: frozenset[str]
+
+
 def include_named_files(keywords: Mapping[str, Any]) -> None:
     """Import the Python files in the keyword `include` or, if it is not given, the `--include` files of `flagfile`."""
     if (files := _as_list("include", keywords.get("include"))) is not None:
@@ -39,19 +54,13 @@ def include_named_files(keywords: Mapping[str, Any]) -> None:
 
 def convert_keywords(
     keywords: Mapping[str, Any], fields: Mapping[str, Field], listed: Collection[str] = ()
-) -> tuple[dict[str, Any], frozenset[str]]:
+) -> Converted:
     """Convert keywords into the values of settings; bounds and types are not checked.
 
     Args:
       keywords: setting → value, where `None` stands for the default. `flagfile` names a file with further settings.
       fields: the accepted settings, by their stored names.
       listed: names of the settings for which a sweep takes a list of values; each of these gets a list.
-
-    Returns:
-      A pair. The first item maps stored names to values, for the settings that are given or are implied by the objects;
-        the value of `grid` is a tuple of `Grid`s.
-        The second item names the settings from the flag file that are allowed to have no effect (see
-        `GivenSettings.inherited`).
 
     Raises:
       InputError: a setting is given twice, it does not take such an object, or the flag file cannot be read.
@@ -92,7 +101,8 @@ def convert_keywords(
     )
     if has_grids:
         values["grid"] = collect_grids([*in_file, *values.items(), *grids], fields, listed)
-    return from_file | values, frozenset(file_names - keyword_names if file_names & keyword_names else ())
+    only_in_file = frozenset(file_names - keyword_names)
+    return Converted(from_file | values, only_in_file, only_in_file if file_names & keyword_names else frozenset())
 
 
 def _as_list(name: str, value: Any) -> Any:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
 from ddjax.registry import Choice, Entry, Registry
+from ddjax.settings.fields import builtin_fields
 from ddjax.settings.functions import find_metrics
 from ddjax.settings.parameters import setting_fields
 from ddjax.simulation.summaries import ADDITIONAL_METRICS
@@ -49,7 +50,7 @@ class Measurement(Entry):
         shows.
       beside: changes to a run under which the measurement stays valid, as keys of `fields.ALTERED`, such as `steps` for
         DP-SGD. A setting that makes any other change in `ALTERED` is rejected.
-      refuse: `(ResolvedSettings) → reasons` why the measurement does not work with these settings.
+      refuse: `(Record) → reasons` why the measurement does not work with these settings.
       check: `(experiment)`, called before the first round; raises `InputError` if the measurement does not work with
         the experiment.
       table: `(experiment, value) → rows` of the file `NAME.csv` that it adds to a run; `None` for no file.
@@ -61,7 +62,7 @@ class Measurement(Entry):
     lines: Callable[[Any, str, Any], Iterable[tuple[str, str, str]]] = None  # type: ignore[assignment]
     reported: Callable[[str, str], Mapping[str, Measure]] = lambda metric, name: {}
     beside: Set[str] = frozenset()
-    refuse: Callable[[Any], Iterable[str]] = lambda resolved: ()
+    refuse: Callable[[Any], Iterable[str]] = lambda settings: ()
     check: Callable[[Any], None] = lambda experiment: None
     table: Callable[[Any, Any], Iterable[Mapping[str, Any]]] | None = None
 
@@ -110,18 +111,15 @@ def _parse_measurement(spec: str, has_includes: bool) -> Choice:
 
 def without_measurements(settings: Any) -> Any:
     """Return a copy of the settings in which all post-training measurements are switched off."""
-    defaults = {field.name: field.default for field in dataclasses.fields(settings)}
-    return dataclasses.replace(
-        settings, **{name: defaults[name] for name in (*MEASUREMENTS, "metrics") if name in defaults}
-    )
+    names = builtin_fields(settings).keys() & {*MEASUREMENTS, "metrics"}
+    return dataclasses.replace(settings, **dict.fromkeys(names))
 
 
-def measurement_conflicts(resolved: Any) -> Iterator[str]:
+def measurement_conflicts(settings: Any) -> Iterator[str]:
     """Yield an error message for each setting that is incompatible with an enabled measurement."""
-    settings = resolved.settings
     for spec, entry, _ in enabled_measurements(settings):
         flag = f"--{spec}" if hasattr(settings, spec) else f"--metrics={spec}"
         for name, field in sorted(setting_fields(settings).items()):
             if field.alters and field.alters not in entry.beside and name != entry.name and getattr(settings, name):
                 yield f"{flag} does not go together with --{name}; leave out one of them"
-        yield from (f"{flag} {reason}" for reason in entry.refuse(resolved))
+        yield from (f"{flag} {reason}" for reason in entry.refuse(settings))

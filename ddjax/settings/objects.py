@@ -59,7 +59,8 @@ def bind_components(settings: Any) -> Any:
             registry = DATASETS if name in ("reference_dataset", "extra_test") else field.registry
             if registry and isinstance(spec := getattr(settings, name), str):
                 changes[name] = bind_registered(spec, registry)
-    return dataclasses.replace(settings, **changes)
+    changes = {name: value for name, value in changes.items() if value is not getattr(settings, name)}
+    return dataclasses.replace(settings, **changes) if changes else settings
 
 
 def bind_registered(spec: str, registry: Registry) -> str:

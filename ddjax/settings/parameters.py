@@ -2,7 +2,7 @@
 
 Flags, keywords and stored runs have one namespace, in which `list_parameter_fields` merges all definitions of a name.
 Only the entries that a run selects decide what the name means in that run. If a parameter has the name of a built-in
-setting, such as `delta`, `Settings` holds it under the *key* `delta_`, and the built-in setting keeps its default.
+setting, such as `delta`, a `Record` holds it under the *key* `delta_`, and the built-in setting keeps its default.
 """
 
 import contextlib

@@ -10,7 +10,7 @@ _RECORD: ContextVar[dict[str, Any] | None] = ContextVar("presets", default=None)
 
 
 def pin_presets(record: dict[str, Any] | None) -> contextlib.AbstractContextManager[None]:
-    """Within this `with` block, take the presets that `record` has from there, and add the others to it."""
+    """Within this `with` block, use the presets in `record`, and add to it each further preset that is used."""
     return set_temporarily(_RECORD, record)
 
 

@@ -1,17 +1,19 @@
-"""Settings of an experiment, one field per keyword and flag."""
+"""The settings of an experiment: the declaration of each keyword and flag, and a request that gives some of them."""
 
 import dataclasses
 import math
-from collections.abc import Callable
-from functools import cache, partial, wraps
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import cloudpickle
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.limits import MOST_HOST_DEVICES
+from ddjax.backend.pickles import load_code
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
-from ddjax.errors import InputError
 from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
 from ddjax.learning.views import VIEWS
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
@@ -19,10 +21,9 @@ from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
 from ddjax.networks import MIXING_WEIGHTS, TOPOLOGIES
 from ddjax.registry import bound_objects
 from ddjax.schedules import SCHEDULES
-from ddjax.settings.fields import Deferred, Field, Role, Sweep, builtin_fields, setting, stored_name
-from ddjax.settings.formulas import mentions_devices
-from ddjax.settings.keywords import convert_keywords, include_named_files
-from ddjax.settings.parameters import ADDED_SETTINGS, offer_parameters, select_parameters, setting_fields
+from ddjax.settings.fields import FLAG_NAMES, Field, Role, Sweep, builtin_fields, setting
+from ddjax.settings.keywords import Converted, convert_keywords, include_named_files
+from ddjax.settings.parameters import offer_parameters, setting_fields
 from ddjax.simulation import SELECTIONS
 from ddjax.text.phrases import install_hint
 
@@ -43,60 +44,22 @@ _execution = partial(setting, section="Execution", role=Role.EXECUTION)
 _tuning = partial(_execution, section="Execution tuning", sweep=Sweep.WHOLE)
 
 
-def _accept_keywords_of_train(cls: Any) -> Any:
-    """Let the constructor of a settings class, and thus `dataclasses.replace`, take what `ddjax.train` takes."""
-    construct = cls.__init__
-    builtin = builtin_fields(cls)
-
-    def is_plain(name: str, value: Any) -> bool:
-        if (field := builtin.get(name)) is None:
-            return isinstance(value, bool | int | float | str | None)
-        is_number = field.kind is float and (type(value) is int or isinstance(value, Deferred))
-        return value is field.default or isinstance(value, field.kind) or is_number or mentions_devices(value)
-
-    @wraps(construct)
-    def __init__(self: Any, **keywords: Any) -> None:
-        inherited = frozenset[str]()
-        is_copy = "added" in keywords  # as by `dataclasses.replace`, which passes every field
-        added = dict(keywords.pop("added", ()))
-        derived = {name: keywords.pop(name) for name in keywords.keys() & list_derived_fields(cls)} if is_copy else {}
-        is_registered = str(keywords.get("algorithm", cls.algorithm)).partition(":")[0] in ALGORITHMS
-        if keywords.keys() - builtin.keys() or not (is_copy or is_registered):
-            include_named_files(keywords)  # they may add parameters
-            keys = keywords.keys() & select_parameters(cls, keywords).keys()
-            added |= {key: keywords.pop(key) for key in keys if is_plain(key, keywords[key])}
-        if not all(map(is_plain, keywords, keywords.values())) or keywords.keys() - builtin.keys():
-            added |= {name: None for name, value in keywords.items() if value is None and name in added}
-            with offer_parameters(keywords):
-                fields = setting_fields(cls)
-            if unknown := [name for name in keywords if stored_name(name) not in (*fields, "flagfile")]:
-                raise TypeError(f"{cls.__name__}() got an unexpected keyword argument {unknown[0]!r}")
-            keywords, inherited = convert_keywords(keywords, fields)
-        names = frozenset() if is_copy else frozenset({*keywords, *(name for name in added if added[name] is not None)})
-        for key, field in select_parameters(cls, keywords).items():
-            if field.name in keywords.keys() & builtin.keys():
-                value = keywords.pop(field.name)
-                added |= {} if is_copy and value is builtin[field.name].default else {key: value}
-        added |= {name: keywords.pop(name) for name in keywords.keys() - builtin.keys()}
-        added = {name: value for name, value in added.items() if value is not None}
-        construct(self, **keywords, added=tuple(sorted(added.items())), **derived)
-        object.__setattr__(self, "_present", names)
-        object.__setattr__(self, "_inherited", inherited)
-
-    cls.__init__ = __init__
-    return cls
-
-
-@_accept_keywords_of_train
-@dataclasses.dataclass(frozen=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, kw_only=True, init=False, repr=False)
 class Settings:
-    """Settings of one experiment; each is a keyword of `ddjax.train` and a flag of `ddjax train`.
+    """A request for one experiment; each setting is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
-    The constructor takes the same objects as `ddjax.train`, and `flagfile`. A setting that is given as an object is
-    stored as a name with the object attached. `None` selects the default. For some settings, the default is an empty
-    string or 0, which means that the value is derived from other settings; their help text says so. `experiments.build`
-    calls `check`, which rejects invalid values. The parameters of an algorithm or a mixer are keywords and
-    attributes, too. If a parameter has the name of a built-in setting, its attribute ends with an underscore.
+    The constructor takes what `ddjax.train` takes, including Python objects, `flagfile`, and the parameters of an
+    algorithm or a mixer. A request holds only what it was given, and all its other attributes are `None`. A copy from
+    `dataclasses.replace` therefore equals a new request with the same keywords. `build` decides the other values, and
+    `Experiment.settings` has them.
+
+    Raises:
+      TypeError: a keyword is unknown.
+
+    Examples:
+      >>> request = Settings(algorithm="fedprox", models="linear", devices=4)
+      >>> request.local_steps, build(request).settings.local_steps
+      (None, 5)
     """
 
     algorithm: str = _run(
@@ -155,6 +118,7 @@ class Settings:
         "Column of a table that holds the targets, by its name or by its position from 1; -1 is the last column. For "
         "a folder, it is the level of the subfolders that are the classes. For a pattern, it is a field.",
         is_main=True,
+        zero_means="auto",
     )
     ignore_columns: str = _data(
         "", "Columns of a table that are not inputs, joined by +, as in id+name.", separator="+"
@@ -169,6 +133,7 @@ class Settings:
         "",
         "What one example is in the files of numbers that a pattern matches: a row, or a file, which is then a signal. "
         "By default, ddjax decides from the files, or refuses them if both readings are likely.",
+        zero_means="auto",
     )
     input_key: str = _data(
         "",
@@ -177,14 +142,18 @@ class Settings:
         "In a dataset of TensorFlow Datasets "
         "(tfds), the input feature, or several features joined by +.",
         separator="+",
+        zero_means="auto",
     )
-    target_key: str = _data("", "Feature of a tfds dataset that holds the targets, such as attributes/Smiling.")
+    target_key: str = _data(
+        "", "Feature of a tfds dataset that holds the targets, such as attributes/Smiling.", zero_means="auto"
+    )
     data_dir: str = _data(
         "",
         "Folder in which ddjax finds or downloads standard datasets such as mnist and cifar10, like torchvision's "
         "root. For tfds datasets, it is their data folder, by default $TFDS_DATA_DIR or ~/tensorflow_datasets.",
+        zero_means="auto",
     )
-    encoding: str = _data("", "Text encoding of .csv and .txt files, such as cp1252; default UTF-8.")
+    encoding: str = _data("", "Text encoding of .csv and .txt files, such as cp1252; default UTF-8.", zero_means="auto")
     comment: str = _data("", "Comment prefix, such as #; lines of a .csv that begin with this text are skipped.")
     sample_rate: int = _data(
         0,
@@ -200,6 +169,7 @@ class Settings:
         "mixed sizes get 32, or the size that a pretrained model takes.",
         unit="pixels",
         minimum=0,
+        zero_means="auto",
     )
     max_length: int = _data(
         0,
@@ -207,6 +177,7 @@ class Settings:
         "order of words, as linear models, MLPs and embedding_bag do, and otherwise means 64.",
         unit="tokens",
         minimum=0,
+        zero_means="auto",
     )
     task: str = _data(
         "",
@@ -217,6 +188,7 @@ class Settings:
         "are logits of classes, and regression that they are plain values; by default, outputs [B, …, K] are logits if "
         "the targets are integers [B, …].",
         takes_sparse=True,
+        zero_means="auto",
     )
     standardize: str = _data(
         "",
@@ -227,6 +199,7 @@ class Settings:
         "normalized only if they are far from unit scale. The models least_squares and logistic take pixels from 0 "
         "to 1, and other inputs as they are. With --loss, the default is none.",
         role=Role.DATA,
+        zero_means="auto",
     )
     partition: str = _data(
         "",
@@ -239,6 +212,7 @@ class Settings:
         takes_sparse=True,
         is_self_explanatory=True,
         blank_is_value=True,
+        zero_means="auto",
     )
     dirichlet_alpha: float = _data(
         0.5,
@@ -424,7 +398,6 @@ class Settings:
         registry=TOPOLOGIES,
         shared=True,
         is_main=True,
-        displaces=("mixing",),
         takes_sparse=True,
         names_files=True,
         is_self_explanatory=True,
@@ -438,6 +411,7 @@ class Settings:
         shared=True,
         displaces=("mixing",),
         takes_sparse=True,
+        zero_means="auto",
     )
     message_loss: float = _network(
         0.0,
@@ -523,6 +497,7 @@ class Settings:
         "Mixer for the parameters that --parameters_every exchanges; default: the same as --mixing.",
         registry=MIXERS,
         needs_any=("parameters_every",),
+        zero_means="auto",
     )
     compressor: str = _mixing(
         "",
@@ -555,18 +530,28 @@ class Settings:
         zero_means="auto",
         destabilizes=True,
     )
+    parameter_choco_step_size: float = _weight(
+        0.0,
+        "γ of CHOCO-Gossip for the parameters that --parameters_every exchanges. Default: --choco_step_size if you "
+        "give it, and otherwise a step size that suits their compressor.",
+        maximum=1,
+        zero_means="auto",
+        needs_any=("parameters_every",),
+    )
     coin_probability: float = _weight(
         0.0,
         "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1 in "
         "scaffnew, and b/m in l_svrg, for minibatches of b out of m examples. In marina, 0 means the participation "
         "divided by 1 + ω for a compressor with the variance ω, but at most b/(m + b).",
         maximum=1,
+        zero_means="auto",
     )
     memory_step_size: float = _weight(
         0.0,
         "α: step size with which the memory of diana or lead follows the compressed messages. 0 means 0.5 in lead, and "
         "in diana 1/(1 + ω) for a compressor with the variance ω.",
         maximum=1,
+        zero_means="auto",
     )
     momentum: float = _mixing(
         0.9,
@@ -618,6 +603,7 @@ class Settings:
         "Layers that stay on each device as its personal head, by their names in the model, joined by +, as in "
         "fc1+fc2. Default: the last matrix multiplication, and the parameters that follow it.",
         separator="+",
+        zero_means="auto",
     )
     server_step_size: float = _weight(
         1.0, "η_g: global step size, by which the server scales the mean update of the devices.", destabilizes=True
@@ -758,8 +744,8 @@ class Settings:
     polyak_limit: float = _strength(
         0.0,
         "c: limit on the distillation weight in each step, as a multiple of Polyak's step size; 0 means the paper's "
-        "constant weight. Without --distillation_weight, the default is 1. The limit needs SGD, with or without "
-        "momentum, and a model without BatchNorm. With the default learning rate of a regression, it is halved.",
+        "constant weight. The limit needs SGD, with or without momentum, and a model without BatchNorm.",
+        default_text="1, or 0.5 in regression; 0 if you give --distillation_weight",
         is_omitted_at_zero=True,
     )
     position_mask: str = _distillation(
@@ -817,6 +803,7 @@ class Settings:
         "Random views of the reference examples on which devices teach each other. Default: images (shifts, flips and "
         "CutMix) if all models are CNNs on images, plain for tokens, and otherwise mixtures of two examples.",
         registry=VIEWS,
+        zero_means="auto",
     )
     fit_iterations: int = _distillation(
         20,
@@ -909,7 +896,6 @@ class Settings:
         shared=True,
         is_main=True,
         zero_means="auto",
-        displaces=("optimizer",),
         takes_sparse=True,
     )
     learning_rate_schedule: str = _training(
@@ -1001,7 +987,6 @@ class Settings:
         shared=True,
         excludes="local_epochs",
         is_main=True,
-        displaces=("local_epochs",),
         takes_sparse=True,
     )
     local_epochs: int = _training(
@@ -1156,6 +1141,7 @@ class Settings:
         shared=True,
         is_strategy=True,
         takes_sparse=True,
+        zero_means="auto",
     )
     convolution: str = _execution(
         "",
@@ -1165,6 +1151,7 @@ class Settings:
         role=Role.PROGRAM,
         is_strategy=True,
         takes_sparse=True,
+        zero_means="auto",
     )
     micro_batch: int = _execution(
         0,
@@ -1191,6 +1178,7 @@ class Settings:
         minimum=0,
         maximum=MOST_HOST_DEVICES,
         sweep=Sweep.WHOLE,
+        zero_means="auto",
     )
     coordinator_address: str = _execution(
         "",
@@ -1198,9 +1186,12 @@ class Settings:
         "(Slurm, Open MPI, …).",
         sweep=Sweep.NEVER,
     )
-    num_processes: int = _execution(0, "Number of processes that share the run.", sweep=Sweep.NEVER)
+    num_processes: int = _execution(0, "Number of processes that share the run.", sweep=Sweep.NEVER, zero_means="auto")
     process_id: int = _execution(
-        -1, "Number of this process, from 0; process 0 writes the files, and the others are silent.", sweep=Sweep.NEVER
+        -1,
+        "Number of this process, from 0; process 0 writes the files, and the others are silent.",
+        sweep=Sweep.NEVER,
+        zero_means="auto",
     )
     autotune: bool = _tuning(
         False,
@@ -1214,110 +1205,82 @@ class Settings:
         is_strategy=True,
     )
 
-    # Keys and values of parameters. One field holds them all, so that a process can unpickle them before it has
+    # Names and values of parameters. One field holds them all, so that a process can unpickle them before it has
     # included the file that declares them.
     added: tuple[tuple[str, Any], ...] = dataclasses.field(default=())
-    # The `participation` of an algorithm that samples its clients itself; `resolve_settings` moves it here.
-    sampled_fraction: float = dataclasses.field(default=1.0, repr=False)
-    # The default learning rate that a resumed run chose at its start.
-    resumed_rate: float | None = dataclasses.field(default=None, repr=False)
 
-    _present = frozenset[str]()  # names of the constructor's arguments, even if their values equal the defaults
-    _inherited = frozenset[str]()  # names from a flag file that may have no effect (see `GivenSettings.inherited`)
+    def __init__(self, *, added: Iterable[tuple[str, Any]] = (), **keywords: Any):
+        keywords = dict(added) | keywords
+        keywords |= {name: keywords.pop(flag) for name, flag in FLAG_NAMES.items() if flag in keywords}
+        values = {name: keywords.pop(name, None) for name in builtin_fields(self)}
+        parameters = {name: value for name, value in keywords.items() if value is not None}
+        vars(self).update(values, added=tuple(sorted(parameters.items())))
+        if names := keywords.keys() - {"flagfile"}:
+            for name in sorted(names - self._list_fields().keys()):
+                raise TypeError(f"Settings() got an unexpected keyword argument {name!r}")
+
+    def _list_fields(self) -> dict[str, Field]:
+        """Return the accepted settings, including the parameters that included files and given objects declare."""
+        include_named_files(keywords := self.list_keywords())
+        with offer_parameters(keywords):
+            return setting_fields(Settings)
 
     if not TYPE_CHECKING:  # which would accept misspelled attributes
 
         def __getattr__(self, name: str) -> Any:
-            if name in (added := dict(self.added)):
-                return added[name]
-            if field := select_parameters(self).get(name) or ADDED_SETTINGS.get(name):
-                return field.default
+            if name in (added := dict(self.added)) or (not name.startswith("_") and name in self._list_fields()):
+                return added.get(name)
             raise AttributeError(f"'Settings' object has no attribute {name!r}", name=name, obj=self)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore the identity of defaults, by which `dataclasses.replace` tells them from given values."""
-        defaults = {name: field.default for name, field in builtin_fields(self).items()}
-        same = {name: x for name, x in defaults.items() if type(state.get(name)) is type(x) and state[name] == x}
-        vars(self).update(state | same)
+    def __repr__(self) -> str:
+        return f"Settings({', '.join(f'{name}={value!r}' for name, value in self.list_keywords().items())})"
+
+    def __reduce__(self) -> tuple:
+        return _unpickle_request, (cloudpickle.dumps(self.list_keywords()),)  # for local functions, as Optax has them
 
     def __eq__(self, settings: object) -> bool:
-        """Compare all fields; a Python object differs from a registered component of the same name."""
+        """Compare the values; a Python object differs from a registered component of the same name."""
 
-        def identify(value: Any) -> tuple:
-            return value, {named.digest for named in bound_objects(value) if named.digest}
+        def identify(values: dict[str, Any]) -> tuple:
+            return values, {named.digest for named in bound_objects(*values.values()) if named.digest}
 
-        return type(settings) is type(self) and all(
-            identify(getattr(self, field.name)) == identify(getattr(settings, field.name))
-            for field in dataclasses.fields(self)
-        )
+        is_same_kind = isinstance(settings, Settings) and type(settings) is type(self)
+        return is_same_kind and identify(self.values()) == identify(cast(Settings, settings).values())
 
-    def builtin(self, name: str) -> Any:
-        """Return the value of a built-in setting, as the attribute of that name does."""
-        return getattr(self, name)
+    def __hash__(self) -> int:
+        return hash(repr(sorted(self.values().items())))
 
-    def check(self) -> None:
-        """Reject values that are invalid for every algorithm and dataset.
+    def list_keywords(self) -> dict[str, Any]:
+        """Return the keywords that were given, as they were given."""
+        values = {name: getattr(self, name) for name in builtin_fields(self)} | dict(self.added)
+        return {name: value for name, value in values.items() if value is not None}
+
+    def convert(self) -> Converted:
+        """Read the flag file, and replace each object by a name that has the object attached.
 
         Raises:
-          InputError: a value has the wrong type or is out of bounds, or two settings contradict each other.
+          InputError: a value has the wrong type or is out of bounds, or the flag file cannot be read.
         """
-        for name, field in setting_fields(self).items():
-            field.check(getattr(self, name))
-        if self.checkpoint_every % self.eval_every:
-            raise InputError(
-                f"checkpoint_every {self.checkpoint_every} is not a multiple of eval_every {self.eval_every}"
-            )
-        if self.local_steps != 1 and self.local_epochs:
-            raise InputError("give --local_steps or --local_epochs, not both")
-        self.target_accuracies()
+        fields = self._list_fields()
+        converted = convert_keywords(self.list_keywords(), fields)
+        for name, value in converted.values.items():
+            fields[name].check(value)
+            converted.values[name] = fields[name].cast(value)
+        return converted
 
-    def target_accuracies(self) -> list[float]:
-        """Return the comma-separated numbers in `target_accuracy`; raise `InputError` unless all are in (0, 1]."""
-        try:
-            targets = [float(target) for target in self.target_accuracy.split(",") if target]
-        except ValueError:
-            targets = [math.nan]
-        if not all(0 < target <= 1 for target in targets):
-            raise InputError(f"target_accuracy takes comma-separated numbers in (0, 1], got {self.target_accuracy!r}")
-        return targets
+    def check(self) -> None:
+        """Raise `InputError` if a value has the wrong type or is out of bounds."""
+        self.convert()
 
     def values(self) -> dict[str, Any]:
-        """Return name → JSON-compatible value, for every built-in setting and every parameter that is set."""
-        fields = setting_fields(self)
-        added = dict(self.added)
-        keys = [key for key, field in fields.items() if key in vars(self) or key in added or key != field.name]
-        values = {fields[key].name: fields[key].cast(getattr(self, key)) for key in keys}
-        return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items()}
+        """Return name → value for the given settings and those of the flag file, with objects as their names."""
+        return self.convert().values
 
 
-class ObjectiveSettings(Settings):
-    """Settings of a run in a convergence study, in which all algorithms must minimize the same objective.
-
-    `weight_decay` is then a penalty in the loss, and the name of a model such as `least_squares` determines the task.
-    """
+def _unpickle_request(keywords: bytes) -> Settings:
+    return Settings(**load_code(keywords))
 
 
 def select_fields(read: Callable[[Field], T]) -> dict[str, T]:
     """Return name → `read(field)` for the built-in settings for which that is true or not empty."""
     return {name: value for name, field in builtin_fields(Settings).items() if (value := read(field))}
-
-
-@cache
-def list_derived_fields(settings: type) -> frozenset[str]:
-    """Return the names of the fields that ddjax fills in, and that are therefore no flags or keywords."""
-    return frozenset(field.name for field in dataclasses.fields(settings) if not field.metadata) - {"added"}
-
-
-def knows_given_names(settings: Settings) -> bool:
-    """Return whether settings can tell a given value from an equal default, which a copy cannot."""
-    return bool(settings._present)
-
-
-def list_given_names(settings: Settings) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the names that the constructor got, and those of them that came only from a flag file.
-
-    A copy does not know them, so a value that differs from its default counts as given, too.
-    """
-    defaults = Settings().values()
-    changed = {name for name, value in settings.values().items() if value != defaults.get(name)}
-    return settings._present | changed, settings._inherited

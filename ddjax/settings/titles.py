@@ -31,7 +31,7 @@ SELF_EXPLANATORY = {*select_fields(lambda field: field.is_self_explanatory), LAB
 
 def format_value(name: str, value: object) -> str:
     """Format the value of the setting `name` for a label, with a word such as `auto` instead of a placeholder."""
-    return _ZERO_MEANS[name] if name in _ZERO_MEANS and str(value) in ("0", "0.0") else str(value)
+    return _ZERO_MEANS[name] if name in _ZERO_MEANS and str(value) in ("", "0", "0.0") else str(value)
 
 
 def algorithm_title(spec: str) -> str:

@@ -15,16 +15,17 @@ from ddjax.experiments import result_rows
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.construction.profiles import simulated_cost_labels
+from ddjax.experiments.construction.rules import Sources
 from ddjax.settings.measurements import without_measurements
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record, mark_given
 from ddjax.simulation.untrained import dry_run_simulation
-from ddjax.storage.resuming import restore_saved_settings, saved_config
+from ddjax.storage.resuming import decide_or_resume, saved_config
 from ddjax.text.units import format_number, format_simulated_time
 
 _COUNTED = ("bytes_sent_total", "bytes_sent_max", "bytes_received_max", "device_steps")
 
 
-def build_on_one(settings: Settings) -> Experiment:
+def build_on_one(settings: Record) -> Experiment:
     """Build an experiment on a single accelerator, as `dry_run_costs` requires."""
     return build_experiment(settings, sharding.make_device_mesh(jax.local_devices()[:1]))
 
@@ -79,7 +80,9 @@ def recompute_simulated_costs(
     rounds = columns["round"].astype(int).tolist()
     every = math.gcd(*rounds[:-1]) or rounds[-1] or 1  # the last round need not be a multiple
     try:
-        saved = restore_saved_settings(Settings(output_dir=str(folder), resume=True, include=tuple(include)), ())
+        saved = decide_or_resume(
+            Sources(mark_given({"output_dir": str(folder), "resume": True, "include": tuple(include)}))
+        )
         experiment = build_on_one(dataclasses.replace(saved, clock=clock, eval_every=every, checkpoint_every=0))
         digest = experiment.facts["digest"]
         if saved_config(folder).get("data", {}).get("digest", digest) != digest:

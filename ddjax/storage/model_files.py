@@ -209,7 +209,7 @@ def _count_models(params: dict[str, Any]) -> int:
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
     state = _view_predicting_models(experiment.algorithm, state)
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     groups = device_groups(experiment.settings, experiment.facts)
     if experiment.algorithm.server_model:
         groups = [DeviceGroup(settings.server_model, 1)]

@@ -18,18 +18,18 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.result_rows import find_scored_server_model
 from ddjax.experiments.weaknesses import describe_weaknesses
-from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.settings.extensions import include_digests
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.objects import object_digests, record_identities
 from ddjax.settings.parameters import list_selected_entries
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.settings.titles import algorithm_title
 from ddjax.simulation import Evaluation
 from ddjax.storage.files import csv_text
 from ddjax.storage.publishing import add_data_digests, record_data_digests, remove_private_facts
+from ddjax.storage.stored_settings import store_settings
 from ddjax.version import FORMAT, REVISION, __version__
 
 SECRET_NOISE = "secret_noise"  # key of `config.json`
@@ -48,14 +48,13 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         owners = metadata["owners"] = metadata["owners"].copy()
         owners["devices"] = _abbreviate_names(owners["devices"])
         owners["new_devices"] = _abbreviate_names(owners["new_devices"])
-    title = "" if ALGORITHMS.is_builtin(experiment.resolved.entry.name) else algorithm_title(settings.algorithm)
+    title = "" if ALGORITHMS.is_builtin(experiment.settings.entry.name) else algorithm_title(settings.algorithm)
     config = {
-        "flags": settings.values(),
+        **store_settings(settings),
         **({SECRET_NOISE: True} if experiment.secret is not None else {}),
         **({"title": title} if title not in ("", settings.algorithm) else {}),  # a report never imports the user's code
         **_describe_own_entries(settings),
         **({"scored_server_model": str(name)} if (name := find_scored_server_model(settings)) else {}),
-        "picked": automatic_settings(experiment),
         **({"warnings": warnings} if (warnings := [*describe_weaknesses(experiment)]) else {}),
         **({"convolution": convolution} if (convolution := _find_convolution(experiment)) else {}),
         "include": include_digests(settings.include),
@@ -75,7 +74,7 @@ def build_full_config(experiment: Experiment, is_stored: bool = True) -> dict:
     return add_data_digests(build_config(experiment, is_stored), record_data_digests(experiment))
 
 
-def _describe_own_entries(settings: Settings) -> dict[str, Any]:
+def _describe_own_entries(settings: Record) -> dict[str, Any]:
     """Return the title of a user's consensus rule, and the entry to which each of the user's parameters belongs."""
     entries = [entry for entry, registry in list_selected_entries(vars(settings)) if entry.name not in registry.own]
     owners = {name: entry.name for entry in entries for name in entry.declared}
@@ -91,49 +90,12 @@ def _abbreviate_names(names: list[str]) -> list[str]:
 
 def _find_convolution(experiment: Experiment) -> str:
     """Return the name of the implementation of convolutions that runs; empty if no model has a convolution."""
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     names = [group.model for group in device_groups(settings)]
     if settings.proxy:
         names.append(settings.proxy)
     with jax.set_mesh(experiment.simulation.mesh), execution.precision_scope(settings):
         return resolve_convolution(settings.convolution) if any(MODELS[name].convolutional for name in names) else ""
-
-
-def automatic_settings(experiment: Experiment) -> dict[str, Any]:
-    """Return setting → value for the settings that ddjax chose: those left at 0 or empty, and autotuned ones."""
-    entry, effective, used = experiment.resolved
-    examples = experiment.facts["examples"]
-    values = {
-        "learning_rate": experiment.learning_rate,
-        "consensus_step_size": experiment.consensus_step_size,
-        "mixing_weights": experiment.topology.weights,
-        "task": _name_task(experiment.facts),
-        "partition": examples["partition"],
-        "reference_size": examples["reference"],
-        **MIXERS.parse(effective.mixing).entry.usual.get(entry.mixes, {}),
-    }
-    picked = {name: value for name, value in values.items() if name in used and not getattr(effective, name)}
-    if "choco_step_size" in used and not experiment.settings.choco_step_size:
-        numbers = experiment.simulation.hyperparameters
-        if step := numbers["choco_step_size"]:
-            picked["choco_step_size"] = step
-    adjustable = ["views"]
-    if "exact_mean" in entry.traits:
-        adjustable.append("mixing")
-    adjustable += ["clock", "update_clipping_norm"]
-    if effective.server_optimizer:
-        adjustable.append("server_learning_rate")
-    for name in adjustable:
-        if getattr(effective, name) != getattr(experiment.settings, name):
-            picked[name] = getattr(effective, name)
-    return picked | dict(experiment.tuning.strategies if experiment.tuning else {})
-
-
-def _name_task(metadata: Mapping[str, Any]) -> str:
-    """Return the value of the setting `task` that says what a run has assumed."""
-    if "own_loss" not in metadata:
-        return metadata["task"]
-    return "classification" if metadata["own_loss"]["outputs"] == "logits" else "regression"
 
 
 def describe_environment() -> dict:

@@ -3,11 +3,10 @@
 import contextlib
 import dataclasses
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS
 from ddjax.changes.code_changes import check_code, read_record
 from ddjax.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.changes.readings import changed_reading
@@ -22,17 +21,17 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
 from ddjax.experiments.construction.profiles import profile_files
+from ddjax.experiments.construction.rules import Sources, decide
 from ddjax.experiments.file_names import CONFIG
 from ddjax.hashing.fingerprints import Fingerprint
 from ddjax.registry import BoundSpec, bound_objects
 from ddjax.schedules import SCHEDULES, build_schedule
 from ddjax.settings.conditions import PRIVACY
-from ddjax.settings.device_counts import list_formulas
-from ddjax.settings.extensions import include_digests
+from ddjax.settings.extensions import include_digests, pin_files
 from ddjax.settings.fields import Role
-from ddjax.settings.objects import bind_components, list_code, list_included_files, object_digests
-from ddjax.settings.parameters import replace_settings, setting_fields
-from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.objects import list_code, list_included_files, object_digests
+from ddjax.settings.parameters import setting_fields
+from ddjax.settings.record import IMPLIED, Decision, Record, mark_given
 from ddjax.settings.settings import Settings
 from ddjax.simulation import Evaluation, Snapshot, accounting
 from ddjax.storage.configs import NoRunError, read_config
@@ -40,6 +39,7 @@ from ddjax.storage.files import is_vacant
 from ddjax.storage.migration.corrections import Correction, describe_misreading, explain_refusal
 from ddjax.storage.migration.inputs import list_file_digests
 from ddjax.storage.records import check_prng_options, read_prng_options
+from ddjax.storage.stored_settings import list_derived, list_stored_decisions
 from ddjax.text.commands import quote
 from ddjax.version import REVISION, __version__
 
@@ -54,80 +54,78 @@ def saved_config(path: Path) -> dict[str, Any]:
         raise InputError(f"output_dir {str(path)!r} holds no run to resume (no readable {CONFIG})") from None
 
 
-def restore_device_count(settings: Settings, flag_names: Collection[str]) -> Settings:
-    """When resuming a run, take its number of devices unless the user gave one, because formulas in `N` need it."""
-    if not (settings.resume and settings.output_dir and list_formulas(settings)) or "devices" in flag_names:
-        return settings
-    path = Path(settings.output_dir).expanduser()
-    return (
-        settings if is_vacant(path) else dataclasses.replace(settings, devices=saved_config(path)["flags"]["devices"])
-    )
+def decide_or_resume(sources: Sources, start: Callable[[Record], None] = lambda settings: None) -> Record:
+    """Decide the settings of a single run, as `decide` does; a resumed run keeps the values that it has stored.
 
-
-def restore_saved_settings(settings: Settings, flag_names: Collection[str]) -> Settings:
-    """When resuming a run, fill in the settings that the user did not give with the values that the run saved.
-
-    Most output and execution settings are not replaced, because they may change when a run is resumed. If the folder is
-    missing or empty, a new run starts there, and the only change is that `resume` becomes false. The setting `include`,
-    which names Python files to import, is never restored, because an untrusted folder could then execute any code.
-
-    Args:
-      settings: settings to complete, with the `output_dir` of the run.
-      flag_names: names of the settings that were given; `check_resume` checks them later.
+    Most output and execution settings are not restored, because they may change when a run is resumed. If the folder is
+    missing or empty, a new run starts there, and `resume` becomes false. The setting `include`, which names Python
+    files to import, is never restored, because an untrusted folder could then execute any code. `check_resume` later
+    compares the given settings with the stored ones.
 
     Raises:
       InputError: the folder holds something other than a run, the run has settings that this version does not know, or
-        it needs Python files that `include` does not name.
+        it needs Python files or objects that the user has not given.
     """
-    if not (settings.resume and settings.output_dir):
-        return settings
+    values = {name: decision.value for name, decision in sources.values.items()}
+    if not (values.get("resume") and values.get("output_dir")):
+        return decide(sources, start)
     try:
-        path = Path(settings.output_dir).expanduser()
-        if is_vacant(path):
-            return dataclasses.replace(settings, resume=False)
+        path = Path(values["output_dir"]).expanduser()
+        is_new = is_vacant(path)
     except (OSError, ValueError, RuntimeError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise InputError(f"output_dir {settings.output_dir!r}: {reason}") from None
+        raise InputError(f"output_dir {values['output_dir']!r}: {reason}") from None
+    if is_new:
+        return decide(sources._replace(values={**sources.values, **mark_given({"resume": False})}), start)
     config = saved_config(path)
-    definitions = setting_fields(Settings)
-    if (files := config["flags"]["include"]) and not settings.include:
+    _check_code_is_named(path, config, values)
+    return decide(sources._replace(stored=_list_restored(config)), start)
+
+
+def _check_code_is_named(path: Path, config: Mapping[str, Any], values: Mapping[str, Any]) -> None:
+    """Refuse to resume a run without the files and the objects that it had; `values` are the given settings."""
+    if (files := config["flags"]["include"]) and not values.get("include"):
         copies = [path / "models" / Path(file).name for file in files]
         places = [str(copy) if copy.is_file() else file for copy, file in zip(copies, files, strict=True)]
         raise InputError(
             "cannot resume: the run needs Python code, which ddjax executes only if you name it; if you trust it, add "
             + " ".join(f"--include={quote(place)}" for place in places)
         )
-    if strange := [name for name in config["flags"] if name not in definitions]:
+    pin_files(values.get("include", ()))  # they may add settings
+    if unknown := sorted(config["flags"].keys() - setting_fields(Settings).keys()):
         raise InputError(
             f"cannot resume: the run was last written by {_format_saved_version(config)} and has the setting "
-            f"{strange[0]!r}, which this version, {__version__}, does not know; if your code adds it, include that "
+            f"{unknown[0]!r}, which this version, {__version__}, does not know; if your code adds it, include that "
             "file or call add_setting first"
         )
-    free = Role.OUTPUT, Role.EXECUTION
-    followed = "target_accuracy", "checkpoint_every", "checkpoint_minutes", "autotune"
-    values: dict[str, Any] = {
-        name: value
-        for name, value in config["flags"].items()
-        if name not in flag_names and (definitions[name].role not in free or name in followed)
-    }
-    if "mixing_product" in values.keys() & config.get("picked", ()):  # it determines the shapes in the checkpoints
-        values["mixing_product"] = config["picked"]["mixing_product"]
-    default_rate = None if config["flags"]["learning_rate"] else config["picked"].get("learning_rate")
-    if settings.learning_rate == default_rate:
-        values["learning_rate"] = 0.0  # a given rate could come with another limit on the distillation weight
-    settings = bind_components(replace_settings(settings, values))  # the run may name further components
-    stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(settings.values())))
+    stored, present = ({*text.split(",")} for text in (config.get("objects", ""), object_digests(values)))
     changed = {text.partition(":")[0] for text in stored - present if text}
-    passed = [code for code in list_code(settings.values()) if code.is_passed]  # which `check_resume` compares
+    passed = [code for code in list_code(values) if code.is_passed]  # which `check_resume` compares
     if names := sorted(changed - {code.name for code in passed}):
         raise InputError(
             f"cannot resume: the run was given Python objects ({', '.join(names)}) that are missing or have changed; "
             "pass the same objects to ddjax.train"
         )
-    return dataclasses.replace(settings, resumed_rate=default_rate)
 
 
-def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
+def _list_restored(config: Mapping[str, Any]) -> dict[str, Decision]:
+    """Return the stored decisions that a resumed run keeps."""
+    fields = setting_fields(Settings)
+    followed = "target_accuracy", "checkpoint_every", "checkpoint_minutes", "autotune"
+    restored = {}
+    for name, decision in list_stored_decisions(config).items():
+        role = fields[name].role
+        if decision.origin in IMPLIED:
+            # Another processor may round a step size differently, and the product determines a checkpoint's shapes.
+            is_kept = role is Role.HYPERPARAMETER or name == "mixing_product"
+        else:
+            is_kept = name != "include" and (role not in (Role.OUTPUT, Role.EXECUTION) or name in followed)
+        if is_kept:
+            restored[name] = decision
+    return restored
+
+
+def recorded_strategies(settings: Record) -> dict[str, Any] | None:
     """When resuming a run, return the execution strategies that `autotune` picked at its start.
 
     The result is `None` if no run is resumed, or if the run was not autotuned on this hardware.
@@ -137,11 +135,11 @@ def recorded_strategies(settings: Settings) -> dict[str, Any] | None:
     config = saved_config(Path(settings.output_dir).expanduser())
     if not config["flags"]["autotune"] or any(config[name] != value for name, value in backend_metadata().items()):
         return None
-    return {name: value for name, value in config["picked"].items() if name in STRATEGIES}
+    return {name: value for name, value in list_derived(config).items() if name in STRATEGIES}
 
 
 @contextlib.contextmanager
-def recorded_models(settings: Settings) -> Iterator[Settings]:
+def recorded_models(settings: Record) -> Iterator[Record]:
     """Within the `with` block, resolve the names of pretrained models as they were resolved when the run began.
 
     Yield `settings` with the model names that the resumed run stored. If no run is resumed, nothing changes.
@@ -167,7 +165,7 @@ def _format_saved_version(config: Mapping[str, Any]) -> str:
     return f"ddjax {config.get('versions', {}).get('ddjax', 'of an unknown version')}"
 
 
-def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: bool = False) -> None:
+def check_resume(settings: Record, config: Mapping[str, Any], defers_code: bool = False) -> None:
     """Raise `InputError` if `settings` differ from those of the saved run in a way that affects its results so far.
 
     The path of an input file may differ, because `check_data` compares the file's content instead.
@@ -178,13 +176,12 @@ def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: boo
     check_prng_options(config, read_prng_options())
     saved = config["flags"]
     elsewhere = find_moved_files(settings, config)
-    picked = config.get("picked", {})
     fields = {field.name: field for field in setting_fields(settings).values()}
-    exempt = {"rounds", *elsewhere, *ALGORITHMS.parse(settings.algorithm).entry.fixed}
+    exempt = {"rounds", *elsewhere, *(key for key, x in settings.decisions.items() if x.origin in IMPLIED)}
     for name, value in settings.values().items():
         free = fields[name].role in (Role.OUTPUT, Role.EXECUTION) or name in exempt
-        former = picked.get(name, saved.get(name, fields[name].default))  # a parameter may be younger than the run
-        if not free and value not in (saved.get(name), former):
+        former = saved.get(name, fields[name].default)  # a parameter may be younger than the run
+        if not (free or value == former or fields[name].is_automatic(value)):
             past = f"had {former}" if former else "did not set it"
             hint = "; times need all rounds, so begin a new run in another --output_dir" if name == "clock" else ""
             raise InputError(f"cannot resume with --{name}={value}: the run {past}{hint}")
@@ -209,14 +206,14 @@ def check_resume(settings: Settings, config: Mapping[str, Any], defers_code: boo
             "--choco_step_size for low rank depends; begin a new run in another --output_dir"
         )
     for name in _SCHEDULES:
-        if name in resolve_settings(settings).used and build_schedule(getattr(settings, name)).stretches:
+        if name in settings.used and build_schedule(getattr(settings, name)).stretches:
             raise InputError(
                 f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, over which its "
                 f"{name} {getattr(settings, name)!r} is stretched"
             )
 
 
-def check_resumed_code(settings: Settings, config: Mapping[str, Any], traces: TraceRecord) -> None:
+def check_resumed_code(settings: Record, config: Mapping[str, Any], traces: TraceRecord) -> None:
     """Raise `InputError` if the user's code has changed since a run began; `traces` is today's record, or empty."""
     comparison = compare_traces([(config[TRACES], traces)] if TRACES in config else [], [settings])
     stored_files = config.get("include", "").split(",")
@@ -244,7 +241,7 @@ def ignore_rounding(metadata: Mapping[str, Any], saved: Mapping[str, Any]) -> di
     return {**metadata, "frozen": frozen, "digest": f"{data},{graph}"}
 
 
-def find_moved_files(settings: Settings, config: Mapping[str, Any]) -> dict[str, str]:
+def find_moved_files(settings: Record, config: Mapping[str, Any]) -> dict[str, str]:
     """Return setting → saved value for each setting that may have changed only because a file has moved.
 
     The contents of the files are not read.
@@ -274,7 +271,7 @@ def _strip_graph_paths(topology: str) -> str:
     return re.sub(r"(edges|graph|matrix):[^+]*", r"\1:", topology)
 
 
-def check_data(settings: Settings, metadata: Mapping[str, Any], config: Mapping[str, Any]) -> str:
+def check_data(settings: Record, metadata: Mapping[str, Any], config: Mapping[str, Any]) -> str:
     """Refuse to resume a run on other data or on another graph.
 
     Args:
@@ -336,7 +333,7 @@ def _read_saved_data(config: Mapping[str, Any]) -> dict[str, Any]:
     return {**config["data"], "files": list_file_digests(config)}
 
 
-def check_files(settings: Settings, config: Mapping[str, Any]) -> None:
+def check_files(settings: Record, config: Mapping[str, Any]) -> None:
     """Raise `InputError` if the data of a finished run have changed; missing files are not an error."""
     saved = _read_saved_data(config)
     try:

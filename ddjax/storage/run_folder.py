@@ -21,7 +21,7 @@ from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.file_names import CONFIG
 from ddjax.registry import partition_spec
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot
 from ddjax.simulation.checkpoint import HostCheckpoints, UnreadableError, list_steps
 from ddjax.storage import layout, records
@@ -73,7 +73,7 @@ class RunFolder:
 
     def __init__(
         self,
-        settings: Settings,
+        settings: Record,
         mirror: Mirror | None = None,
         warn: Callable[[str], None] = warn_user,
         defers_code: bool = False,

@@ -12,7 +12,7 @@ from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.gradients import compute_gradients
 from ddjax.learning.optimizers import set_schedule_count
 from ddjax.registry import BoundSpec, NamedObject
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.stacked import replicate_tree, weighted_sum
 from ddjax.types import Algorithm, Device, DevicesState, Info, Problem, Traffic
 
@@ -44,7 +44,7 @@ _POOLED = ALGORITHMS.own["centralized"]
 _ENTRIES = [dataclasses.replace(_POOLED, build=partial(_average_gradients, by), traits=set()) for by in (False, True)]
 
 
-def keep_devices_apart(settings: Settings, by_examples: bool) -> Settings:
+def keep_devices_apart(settings: Record, by_examples: bool) -> Record:
     """Replace the built-in `centralized`, which pools all examples and so weighs the devices by their sizes."""
     if ALGORITHMS.parse(settings.algorithm).entry is not _POOLED or settings.epsilon:  # DP-SGD adds its noise once
         return settings

@@ -24,7 +24,7 @@ class CostMeter:
         self._reference = experiment.simulation.reference_bytes
         marks = _count_marks(open_program(experiment.simulation.traced))
         self._gradients_per_step = 1 + marks[FURTHER_GRADIENT] / max(marks[FIRST_GRADIENT], 1)
-        self._gradients_per_step *= 2 if experiment.resolved.settings.sam_radius else 1
+        self._gradients_per_step *= 2 if experiment.settings.sam_radius else 1
         self._steps = np.zeros(experiment.population.size, np.int64)
         self._messages: Any = None
         self._last: Evaluation | None = None
@@ -46,7 +46,7 @@ class CostMeter:
         if population.local_epochs:  # the last minibatch of an epoch is smaller
             batch = sizes / np.ceil(sizes / batch)
         examples = (self._steps * batch).sum()
-        if "method" in self._experiment.resolved.entry.traits:
+        if "method" in self._experiment.settings.entry.traits:
             examples = count_examples(state)
             exchanges = int(state.counts["communications"])
         pooled = self._experiment.settings.devices // population.size

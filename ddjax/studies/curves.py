@@ -10,7 +10,7 @@ from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.learning import REGRESSION, infer_task
 from ddjax.networks import Topology
 from ddjax.schedules import build_schedule
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.studies.settings import has_one_model
 from ddjax.sweeps.plan import SweepRun
 from ddjax.theory import least_squares
@@ -85,12 +85,12 @@ def reached_solution(cell: SweepRun, distance: np.ndarray) -> bool:
     return bool(np.mean(distance) < (1e-8 if cell.settings.precision == "float64" else 1e-4))
 
 
-def mixes_plainly(settings: Settings) -> bool:
+def mixes_plainly(settings: Record) -> bool:
     """Return whether soft decisions are mixed by plain weighted averaging, without compression or delay."""
     return settings.mixing == "average" and not settings.compressor and not settings.message_delay
 
 
-def step_sizes(settings: Settings, name: str, rounds: np.ndarray) -> np.ndarray:
+def step_sizes(settings: Record, name: str, rounds: np.ndarray) -> np.ndarray:
     """Return a scheduled step size in each of the `[T]` given rounds, as a multiple of its initial value.
 
     `name` selects the step size: `learning_rate` or `consensus_step_size`.

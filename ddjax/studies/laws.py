@@ -8,8 +8,7 @@ import scipy  # which loads the slow `scipy.integrate` only on first use
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
 from ddjax.schedules import build_schedule
-from ddjax.settings.resolution import resolve_settings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.studies.curves import is_full_batch, mixes_plainly, step_sizes
 from ddjax.sweeps.plan import SweepRun
 from ddjax.theory import rates
@@ -52,7 +51,7 @@ def predict_slopes(
     )
     rule = find_rule(settings.consensus)
     # The bounds hold for mixing that preserves the mean.
-    mixing = resolve_settings(settings).settings.mixing
+    mixing = settings.mixing
     preserves_mean = mixing in ("average", "choco", "push_sum") and not facts.get("loses_messages")
     averages = settings.algorithm in ("dsgd", "choco", "push_sum") and preserves_mean
 
@@ -88,7 +87,7 @@ def predict_slopes(
     return laws
 
 
-def _step_sum_diverges(settings: Settings, facts: dict[str, Any]) -> bool:
+def _step_sum_diverges(settings: Record, facts: dict[str, Any]) -> bool:
     """Return whether the consensus step sizes decay but have a divergent sum.
 
     The schedule `ζ_0 / (1 + t/τ)` counts only if `ζ_0 τ ≥ 10`, because its sum otherwise grows too slowly.

@@ -1,7 +1,6 @@
 """Measurement of the runs of a study, and their combination into one curve per configuration."""
 
 import contextlib
-import dataclasses
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -23,7 +22,7 @@ from ddjax.experiments.construction.sparse import is_sparse
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.server import server
 from ddjax.settings.parameters import replace_settings, select_parameters
-from ddjax.settings.settings import ObjectiveSettings, Settings
+from ddjax.settings.record import ObjectiveSettings, Record
 from ddjax.simulation.programs import Program
 from ddjax.simulation.simulation import open_core, precompile
 from ddjax.studies.centralized import keep_devices_apart
@@ -146,10 +145,9 @@ def _insert_results(cell: SweepRun, result: dict[str, Any]) -> SweepRun:
     return cell._replace(settings=replace_settings(cell.settings, values)) if values else cell
 
 
-def with_objective(settings: Settings, study: StudySettings) -> Settings:
+def with_objective(settings: Record, study: StudySettings) -> Record:
     """Return the settings with which a study builds a run, so that it minimizes the study's objective."""
-    values = {field.name: getattr(settings, field.name) for field in dataclasses.fields(settings)}
-    return keep_devices_apart(ObjectiveSettings(**values), study.weigh_by_examples)
+    return keep_devices_apart(ObjectiveSettings(decisions=settings.decisions), study.weigh_by_examples)
 
 
 def precompile_runs(
@@ -208,7 +206,7 @@ def measure_runs(
     def conclude(cell: SweepRun, experiment: Experiment, trace: _Trace, note: str) -> Measured:
         facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
         values = experiment.simulation.hyperparameters | trace.changes
-        result = {"step_size": values["learning_rate"] if "learning_rate" in experiment.resolved.used else math.nan}
+        result = {"step_size": values["learning_rate"] if "learning_rate" in experiment.settings.used else math.nan}
         result |= {
             f"{name}_value": values[keys.get(name, name)] for name in find_rules(cell) if name != "learning_rate"
         }
@@ -311,7 +309,7 @@ def _compare_with_devices(trace: _Trace, study: StudySettings, measure: Callable
 
 
 def _describe_graph(experiment: Experiment, study: StudySettings) -> dict[str, Any]:
-    if "topology" not in experiment.resolved.used:
+    if "topology" not in experiment.settings.used:
         return {"spectral_gap": [], "neighbors": [], "mixing_decay": None}
     topology = experiment.topology
     is_fitted = not (topology.network.draws or topology.network.loses_messages or study.target_error)
@@ -351,12 +349,12 @@ def _collect_measurements(
     return totals, per_device
 
 
-def measured_rounds(settings: Settings, points: int) -> np.ndarray:
+def measured_rounds(settings: Record, points: int) -> np.ndarray:
     """Choose at most `points` rounds at which to measure convergence, evenly spaced on a logarithmic scale."""
     return np.unique(np.round(np.geomspace(1, settings.rounds, points)).astype(int))
 
 
-def _list_points(settings: Settings, study: StudySettings) -> np.ndarray:
+def _list_points(settings: Record, study: StudySettings) -> np.ndarray:
     return np.append(0, measured_rounds(settings, study.points))
 
 

@@ -22,7 +22,7 @@ from ddjax.experiments.construction.sparse import is_sparse
 from ddjax.learning.optimizers import default_weight_decay
 from ddjax.models import MODELS
 from ddjax.models.linear import LINEAR_MODELS
-from ddjax.settings.resolution import learns_from_reference
+from ddjax.settings.usage import learns_from_reference
 from ddjax.simulation.simulation import open_core
 from ddjax.stacked import flatten_stacked, replicate_tree
 from ddjax.studies.device_loss import CONVEX_LOSS, LOSS
@@ -104,8 +104,8 @@ def _find_model(experiment: Experiment) -> str:
 
 
 def _explain_missing_objective(experiment: Experiment) -> str:
-    settings = experiment.resolved.settings
-    if not has_one_model(experiment.resolved.entry) or len(experiment.population.groups) > 1:
+    settings = experiment.settings
+    if not has_one_model(experiment.settings.entry) or len(experiment.population.groups) > 1:
         return f"the devices of {settings.algorithm} have no common model"
     if default_weight_decay(settings.optimizer):
         return f"the weight decay of {settings.optimizer} is not the gradient of a penalty"
@@ -119,7 +119,7 @@ def is_convex(model: str) -> bool:
 
 
 def _explain_missing_optimum(experiment: Experiment) -> str:
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     name = _find_model(experiment)
     if name == LOSS:
         return "the loss was not declared with convex=True"
@@ -138,10 +138,10 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     Raises:
       InputError: the study asks for an error that this run lacks, or cannot resolve.
     """
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     simulation = experiment.simulation
     name = _find_model(experiment)
-    if name in (LOSS, CONVEX_LOSS) and learns_from_reference(experiment.resolved.entry):
+    if name in (LOSS, CONVEX_LOSS) and learns_from_reference(experiment.settings.entry):
         raise InputError(f"{settings.algorithm} needs predictions, but a DeviceLoss makes none")
     if reason := _explain_missing_objective(experiment):
         if study.target_error:
@@ -149,7 +149,7 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
         return None
     values = {key: x for key, x in simulation.hyperparameters.items() if key not in (L2_PENALTY, "nonconvex_penalty")}
     learner = open_core(simulation).source.build_population(values).groups[0].learner
-    if learner.starts and "topology" not in experiment.resolved.used:
+    if learner.starts and "topology" not in experiment.settings.used:
         raise InputError(f"device_starts needs an algorithm with a graph, but {settings.algorithm} has none")
     penalties = settings.weight_decay, settings.nonconvex_penalty or None
     objective = gather_objective(experiment.problem, penalties, settings.l1_penalty, study.weigh_by_examples)
@@ -247,17 +247,25 @@ def _bound_curvatures(experiment: Experiment, oracle: Any, objective: Objective,
 
 def describe_other_weights(experiment: Experiment, study: StudySettings) -> str:
     """Return a note if the objective weighs the devices by their sizes, but the algorithm does not."""
-    entry, _, used = experiment.resolved
     is_weighted = study.weigh_by_examples and np.ptp(np.asarray(experiment.problem.private_counts))
     text = "this algorithm weighs all devices equally, so it does not minimize the weighted objective"
-    return text if is_weighted and (entry.mixes or "topology" in used or "method" in entry.traits) else ""
+    return (
+        text
+        if is_weighted
+        and (
+            experiment.settings.entry.mixes
+            or "topology" in experiment.settings.used
+            or "method" in experiment.settings.entry.traits
+        )
+        else ""
+    )
 
 
 def format_objective(experiment: Experiment, study: StudySettings, solved: SolvedObjective | None) -> list[str]:
     """Return lines with the formula and the constants of a run's objective."""
     if not solved:
         return []
-    settings = experiment.resolved.settings
+    settings = experiment.settings
     counts = np.asarray(experiment.problem.private_counts)
     mean = "weighted by their examples" if study.weigh_by_examples else "with equal weights"
     terms = {"weight_decay": "/2 ‖θ‖²", "nonconvex_penalty": " Σ θ_i²/(1 + θ_i²)", "l1_penalty": " ‖θ‖₁"}
@@ -279,7 +287,8 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
             point = "0" if reason else "θ*"
             local = f"; L and μ are those at {point}"
         lines.append(f"constants  {', '.join(numbers)} (seed {settings.seed}{local})")
-    if solved.constants.get("smoothness", 0) > _STEEP and experiment.facts["columns"] and not settings.standardize:
+    is_unscaled = experiment.facts["columns"] and not settings.without_implied().standardize
+    if solved.constants.get("smoothness", 0) > _STEEP and is_unscaled:
         lines.append("note       L is large, because the data are not scaled; --standardize=columns scales them")
     if len(counts) < settings.devices:
         lines.append("note       the examples are pooled, so the constants are those of a single device")

@@ -18,13 +18,16 @@ from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.construction.rules import imply_again
+from ddjax.settings.checks import drop_unused_settings
 from ddjax.settings.conditions import ABSENT, escapes_condition
 from ddjax.settings.grids import Grid, blaming, describe_grids, split_list
 from ddjax.settings.parameters import list_parameter_fields
 from ddjax.settings.presets import pin_presets
+from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
-from ddjax.settings.resolution import describe_setting_users, drop_unused_settings, resolve_settings
 from ddjax.settings.settings import Settings
+from ddjax.settings.usage import describe_setting_users
 from ddjax.storage import records
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration.presets import restore_presets
@@ -106,7 +109,7 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
         is_tuned(run, study) for run in runs
     ):
         raise InputError("--step_sizes is used only with --target_error and without --learning_rate")
-    clocks = {resolve_settings(run.settings).settings.clock for run in runs}
+    clocks = {run.settings.clock for run in runs}
     if any("+" in clock for clock in clocks) or (study.cost == "seconds" and "" in clocks):
         raise InputError("simulated time in a study needs exactly one hardware profile, such as --clock=phones:1")
     return runs
@@ -144,12 +147,12 @@ def _describe_unused(runs: list[SweepRun], lists: dict[str, Any], optional: Coll
         yield f"{algorithm} cannot apply --{name}, so it runs with {ABSENT[name]}"
 
 
-def _apply_defaults(run: SweepRun, of_datasets: dict[str, dict[str, str]], lists: dict[str, Any]) -> Settings:
+def _apply_defaults(run: SweepRun, of_datasets: dict[str, dict[str, str]], lists: dict[str, Any]) -> Record:
     """Give a run the defaults of its own dataset, if these differ between the datasets of a study."""
     defaults = of_datasets.get(run.settings.dataset, {})
     names = {*lists, *run.grid.lists}
     values = {name: plan.LISTED[name].parse(text) for name, text in defaults.items() if name not in names}
-    return drop_unused_settings(dataclasses.replace(run.settings, **values), names)
+    return drop_unused_settings(imply_again(dataclasses.replace(run.settings, **values)), names)
 
 
 def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudySettings) -> dict[str, dict[str, str]]:
@@ -183,7 +186,7 @@ def _call_with_jax(request: GivenSettings, reporter: Reporter, function: Callabl
     scheduler = request.take(plan.SweepSettings).scheduler
     threads = request.values["host_devices"]
     if not scheduler:
-        execution.configure_jax(Settings(host_devices=threads), own_process=False, shares_run=False)
+        execution.configure_jax(Record(host_devices=threads), own_process=False, shares_run=False)
         return function(*arguments)
     with connect_cluster(
         scheduler, threads or execution.available_cores(), (), lambda files: None, reporter.warn
@@ -229,7 +232,7 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
         reporter.say(note)
     if folder.is_dir() and any(folder.glob("[!.]*")) and not holds_sweep(folder):
         raise InputError(f"output_dir {str(folder)!r} is not empty, and holds no study to continue; name a new folder")
-    process = Settings(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
+    process = Record(host_devices=request.values["host_devices"], precision=plan.process_precision(runs))
     if not sweep.scheduler:
         execution.configure_jax(process, own_process=reporter.own_process, shares_run=False)
     with waiting_for("planning the runs"):

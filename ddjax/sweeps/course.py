@@ -19,19 +19,17 @@ from ddjax.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.file_names import WARNINGS
-from ddjax.settings import resolution
+from ddjax.settings.checks import check_settings, describe_idle_settings
 from ddjax.settings.conditions import BINDING, find_withheld
 from ddjax.settings.distillation_weight import (
-    describe_applied_weights,
-    describe_default_weight,
     describe_missed_settings,
     is_own_distillation,
 )
 from ddjax.settings.grids import blaming, describe_grids
 from ddjax.settings.presets import pin_presets
+from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
-from ddjax.settings.resolution import IGNORED_NO_REFERENCE, required_datasets
-from ddjax.settings.settings import Settings
+from ddjax.settings.usage import IGNORED_NO_REFERENCE, required_datasets
 from ddjax.storage.migration.corrections import describe_errors
 from ddjax.storage.migration.inputs import is_read_differently
 from ddjax.storage.migration.presets import restore_presets
@@ -99,7 +97,7 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
         with blaming(run.grid.name), blaming(f"run {run.label}"):
             run.settings.check()
             if run.name in first_seeds:
-                resolution.check_settings(run.settings)
+                check_settings(run.settings)
 
 
 def _keep_first_seeds(runs: Sequence[SweepRun]) -> list[SweepRun]:
@@ -114,14 +112,19 @@ def plan_from_command_line(
     command_line: GivenSettings,
     settings: SweepSettings,
     warn: Callable[[str], None],
-    say: Callable[[str], None] = lambda text: None,
 ) -> list[SweepRun]:
-    """Expand a command line into the runs of a sweep; `warn` and `say` are as in `plan.plan_runs`."""
+    """Expand a command line into the runs of a sweep; `warn` is as in `plan.plan_runs`."""
     common = {name: command_line.values[name] for name in WHOLE if name not in LISTED}
     lists = {name: command_line.values[name] for name in LISTED if name in command_line.present}
     with pin_presets(command_line.presets):
         return plan.plan_runs(
-            lists, common, settings, command_line.inherited, warn=warn, grids=command_line.grids, say=say
+            lists,
+            common,
+            settings,
+            command_line.inherited,
+            warn=warn,
+            grids=command_line.grids,
+            from_file=command_line.from_file,
         )
 
 
@@ -135,15 +138,14 @@ class _Planner:
     def __init__(self, settings: SweepSettings):
         folders = [_find_first_folder(settings, [])] if settings.output_dir else sorted(Path("runs").glob("sweep-*"))
         self.plans = {folder: read_plan(folder) for folder in folders}
-        self._last: tuple[GivenSettings, list[SweepRun], list[str], list[str]] | None = None
+        self._last: tuple[GivenSettings, list[SweepRun], list[str]] | None = None
 
-    def _plan(self, request: GivenSettings) -> tuple[list[SweepRun], list[str], list[str]]:
-        """Return the runs of a request, and the warnings and the notes about them."""
+    def _plan(self, request: GivenSettings) -> tuple[list[SweepRun], list[str]]:
+        """Return the runs of a request, and the warnings about them."""
         if not (self._last and self._last[0] is request):
             warnings: list[str] = []
-            notes: list[str] = []
-            runs = plan_from_command_line(request, request.take(SweepSettings), warnings.append, notes.append)
-            self._last = request, runs, warnings, notes
+            runs = plan_from_command_line(request, request.take(SweepSettings), warnings.append)
+            self._last = request, runs, warnings
         return self._last[1:]
 
     def _locate(self, request: GivenSettings) -> tuple[SweepSettings, list[SweepRun]]:
@@ -171,9 +173,7 @@ class _Planner:
 
     def plan_runs(self, request: GivenSettings, reporter: Reporter) -> tuple[SweepSettings, list[SweepRun]]:
         """Return the settings of the sweep and its runs."""
-        runs, warnings, notes = self._plan(request)
-        for note in dict.fromkeys(notes):
-            reporter.say(note)
+        runs, warnings = self._plan(request)
         for warning in warnings:
             reporter.warn(warning)
         settings = request.take(SweepSettings)
@@ -219,9 +219,7 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
 
 def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporter: Reporter) -> None:
     """Report the given settings that have no effect, or another effect than a user may expect."""
-    weights = {describe_default_weight(run.settings, {*command_line.present, *run.grid.lists}) for run in runs}
-    rules = describe_applied_weights(run.settings for run in runs if run.values["polyak_limit"] is not None)
-    for note in (*plan.describe_formulas(runs), *(weights - {""}), *rules):
+    for note in plan.describe_formulas(runs):
         reporter.say(note)
     names = [name for name in LISTED if name in command_line.present and name not in BINDING]
     unused = [name for name in names if all(run.values[name] is None for run in runs)]
@@ -233,10 +231,9 @@ def _report_notes(runs: Sequence[SweepRun], command_line: GivenSettings, reporte
     for name, lacking in find_withheld([run.values for run in runs], names).items():
         reporter.say(f"note: --{LISTED[name].flag} does not apply to {join_with_and(lacking)}")
     runs = _keep_first_seeds(runs)
-    zeros = (resolution.describe_replaced_zeros(run.settings, {*command_line.present, *run.grid.lists}) for run in runs)
-    idle = (resolution.describe_idle_settings(run.settings, {*unused, *run.grid.lists}) for run in runs)
     with waiting_for("checking the settings"):
-        warnings = dict.fromkeys(itertools.chain(*zeros, *idle))
+        idle = (describe_idle_settings(run.settings, {*unused, *run.grid.lists}) for run in runs)
+        warnings = dict.fromkeys(itertools.chain(*idle))
     algorithms = sorted(filter(is_own_distillation, {run.settings.algorithm for run in runs}))
     missed = describe_missed_settings([run.values for run in runs], command_line.present, algorithms)
     for warning in (*warnings, *missed):
@@ -390,7 +387,7 @@ def execute(
     is_divided = _is_divided(cells, shard, division)
     if is_divided:
         todo = _select_shard(todo, shard, division)
-    process = Settings(host_devices=command_line.values["host_devices"], precision=precision)
+    process = Record(host_devices=command_line.values["host_devices"], precision=precision)
     with _open_pool(settings.scheduler, process, todo, store, reporter) as pool:
         pool.job = job or TrainingJob(settings)
         with waiting_for("comparing your code with that of the stored runs"):
@@ -466,7 +463,7 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
 
 
 def _open_pool(
-    scheduler: str, process: Settings, todo: Sequence[SweepRun], store: Store, reporter: Reporter
+    scheduler: str, process: Record, todo: Sequence[SweepRun], store: Store, reporter: Reporter
 ) -> AbstractContextManager[Pool]:
     """Open the workers for the runs `todo`; a finished sweep does not wait for those of a scheduler."""
     if scheduler and todo:

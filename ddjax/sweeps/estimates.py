@@ -14,12 +14,13 @@ from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_mem
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
 from ddjax.backend.unstable import open_program
 from ddjax.changes.traces import trace_users_code
-from ddjax.descriptions.overview import data_lines, describe_default_rate, describe_graph_notes
+from ddjax.descriptions.overview import data_lines, describe_graph_notes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, meshes
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.weaknesses import describe_weaknesses
+from ddjax.settings.record import Decision
 from ddjax.simulation import Simulation, memory
 from ddjax.simulation.simulation import open_core
 from ddjax.sweeps.allocation import Workload
@@ -47,6 +48,7 @@ class Estimate(NamedTuple):
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
       warnings: warnings about settings that handicap the algorithm.
       details: further lines for the console, which concern only this run.
+      decisions: the value, the origin and the reason of each setting that the run uses.
       round_memory: bytes of the state and of the arrays that a round creates.
       parameters: number of parameters of the largest model.
       free_memory: bytes that are free for runs; infinite if that is unknown.
@@ -71,6 +73,7 @@ class Estimate(NamedTuple):
     tuning: Tuning | None = None
     warnings: tuple[str, ...] = ()
     details: Sequence[str] = ()
+    decisions: Mapping[str, Decision] = {}
     round_memory: int = 1
     parameters: int = 0
     free_memory: float = 0
@@ -134,7 +137,8 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         data_lines(experiment),
         experiment.tuning,
         tuple(describe_weaknesses(experiment)),
-        [*describe_default_rate(experiment), *describe_graph_notes(experiment)],
+        describe_graph_notes(experiment),
+        decisions=experiment.settings.list_used().decisions,
         round_memory=peak - least + state,
         parameters=max(population.parameter_counts()),
         free_memory=math.inf if has_unknown_memory(accelerator) else memory.available_run_memory(),
@@ -152,14 +156,14 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
 
 def _estimate_workload(experiment: Experiment, divisible: float, latency: float) -> Workload:
     """Return the workload of a run, given its nominal seconds if no clients are sampled."""
-    resolved = experiment.resolved
+    settings = experiment.settings
     population = experiment.population
-    parts = min(meshes.count_training_devices(resolved), max(group.size for group in population.groups))
-    if resolved.settings.debug:
+    parts = min(meshes.count_training_devices(settings), max(group.size for group in population.groups))
+    if settings.debug:
         parts = 1
     elif sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
-        parts = min(parts, meshes.count_useful_cores(resolved, experiment.problem, lambda: population))
-    return Workload(divisible * resolved.settings.sampled_fraction, latency, parts)
+        parts = min(parts, meshes.count_useful_cores(settings, experiment.problem, lambda: population))
+    return Workload(divisible * settings.sampled_fraction, latency, parts)
 
 
 def estimate_time_components(operations: float, rounds: int, peak: float) -> tuple[float, float]:
@@ -185,10 +189,10 @@ def estimate_flops(experiment: Experiment) -> float:
     forward = sum(matmul_flops(jax.make_jaxpr(population.predict)(population.shapes, example)))
     max_examples = problem.private_indices.shape[1]
     examples = population.steps_per_round(max_examples) * (population.batch_size or max_examples)
-    if "reference_batch_size" in experiment.resolved.used:
+    if "reference_batch_size" in experiment.settings.used:
         examples += settings.reference_batch_size or problem.reference.shape[0]
-    if "concurrency" in experiment.resolved.used:  # a round trains only the devices whose updates it takes
-        examples *= (settings.buffer_size if "buffer_size" in experiment.resolved.used else 1) / settings.devices
+    if "concurrency" in experiment.settings.used:  # a round trains only the devices whose updates it takes
+        examples *= (settings.buffer_size if "buffer_size" in experiment.settings.used else 1) / settings.devices
     evaluated = len(problem.x_test) + len(problem.reference)
     return forward * (3 * examples * settings.rounds + evaluated * (settings.rounds // settings.eval_every + 1))
 

@@ -1,7 +1,6 @@
 """Runs of a sweep: for each grid, the Cartesian product of its lists of settings, without excluded combinations."""
 
 import dataclasses
-import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -13,11 +12,12 @@ from ddjax.backend.host import available_host_memory
 from ddjax.backend.limits import MOST_RUNS, check_count
 from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error, warn_user
-from ddjax.experiments.construction.completion import complete_settings
+from ddjax.experiments.construction.rules import Sources, decide, imply_again
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, LISTED, SweepRun, hashed_run_name, used_values
 from ddjax.experiments.sweep_runs import split_copy as split_copy  # for the users of this module
 from ddjax.learning import TASKS
 from ddjax.schedules import is_complete_schedule
+from ddjax.settings.checks import drop_unused_settings, unmet_conditions
 from ddjax.settings.device_counts import describe_formula, find_common_size, list_formulas
 from ddjax.settings.fields import Deferred, Field, Sweep, builtin_fields, setting, stored_name
 from ddjax.settings.functions import find_metrics
@@ -37,16 +37,10 @@ from ddjax.settings.parameters import (
     list_selected_entries,
     select_parameters,
 )
-from ddjax.settings.resolution import (
-    apply_entry_presets,
-    describe_setting_users,
-    drop_unused_settings,
-    pin_parameters,
-    resolve_settings,
-    unmet_conditions,
-)
+from ddjax.settings.record import DEFAULTS, Record, mark_given
 from ddjax.settings.settings import Settings
 from ddjax.settings.titles import format_value
+from ddjax.settings.usage import describe_setting_users
 from ddjax.simulation.summaries import ADDITIONAL_METRICS
 from ddjax.text.phrases import install_hint
 
@@ -174,7 +168,7 @@ def plan_runs(
     warn: Callable[[str], None] = warn_user,
     grids: Sequence[Grid] = (),
     prefers: bool = True,
-    say: Callable[[str], None] = lambda text: None,
+    from_file: Collection[str] = (),
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
 
@@ -189,8 +183,8 @@ def plan_runs(
       inherited: settings from a flag file, which are accepted even if no run uses them.
       warn: function that is told which algorithms cannot apply a condition.
       grids: parts of the sweep, each of which overrides `lists`.
-      prefers: whether settings that were left alone get the values that each algorithm prefers.
-      say: function that is told these values, once for each run.
+      prefers: whether settings that were not given get the values that each algorithm prefers.
+      from_file: settings that only a flag file gives.
 
     Raises:
       InputError: a value in `lists`, `--zip` or `--exclude` is invalid, all runs are excluded or left out, or a
@@ -200,8 +194,12 @@ def plan_runs(
     seeds = _expand_seeds(texts.pop("seed", ["0"]), sweep.seeds)
     grids = grids or [Grid({})]
     exclusions = _parse_exclusions(sweep.exclude, [texts, *(grid.lists for grid in grids)])
-    complete = functools.partial(complete_settings, prefers=prefers, tell=say, checks_formulas=False)
-    combinations = _expand_grids(grids, texts, seeds, common, sweep.zip, inherited, complete)
+    common = {name: value for name, value in common.items() if value != DEFAULTS[name]}
+
+    def decide_run(values: Mapping[str, Any]) -> Record:
+        return decide(Sources(mark_given({**common, **values}, from_file), values, {}, prefers, checks_formulas=False))
+
+    combinations = _expand_grids(grids, texts, seeds, sweep.zip, inherited, decide_run)
     candidates, applicable, unmet, matched = _apply_exclusions(combinations, exclusions)
     _check_exclusions_match(exclusions, matched, texts, grids)
     if not candidates:
@@ -231,14 +229,14 @@ class _Combinations(NamedTuple):
       matched: the values of `--exclude` that match some combination.
     """
 
-    candidates: list[tuple[Settings, Grid]]
-    applicable: list[tuple[Settings, Grid]]
+    candidates: list[tuple[Record, Grid]]
+    applicable: list[tuple[Record, Grid]]
     unmet: list[tuple[str, str, Any]]
     matched: set[str]
 
 
 def _apply_exclusions(
-    combinations: Iterable[tuple[Grid, Settings, dict[str, Any]]], exclusions: Mapping[str, dict[str, Any]]
+    combinations: Iterable[tuple[Grid, Record, dict[str, Any]]], exclusions: Mapping[str, dict[str, Any]]
 ) -> _Combinations:
     """Sort the results of `_expand_grids` by the results of `_parse_exclusions`."""
     result = _Combinations([], [], [], set())
@@ -282,11 +280,10 @@ def _expand_grids(
     grids: Sequence[Grid],
     shared: dict[str, list[str]],
     seeds: list[str],
-    common: Mapping[str, Any],
     zips: Sequence[str],
     inherited: Collection[str],
-    complete: Callable[..., Settings],
-) -> Iterator[tuple[Grid, Settings, dict[str, Any]]]:
+    decide_run: Callable[[Mapping[str, Any]], Record],
+) -> Iterator[tuple[Grid, Record, dict[str, Any]]]:
     """Yield each combination's grid, its settings, and the privacy or the attack that its algorithm cannot apply."""
     datasets = Memo(available_host_memory() / 8)  # some defaults depend on the data
     fields = dict(LISTED.items())
@@ -307,15 +304,14 @@ def _expand_grids(
             for point in itertools.product(*axes):
                 texts = {name: text for part in (*point, {"seed": seeds[0]}) for name, text in part.items()}
                 values = _parse_point(texts, fields, claimed - grid.lists.keys())
-                written = Settings(**common, **values)
                 with share_results(datasets):
-                    settings = complete(written, values, values)
+                    settings = decide_run(values)
                 if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
-                    settings = dataclasses.replace(settings, **{name: LISTED[name].default for name in conditions})
+                    settings = dataclasses.replace(settings, **dict.fromkeys(conditions))
                     settings = drop_unused_settings(settings, values)  # such as `delta`
                 if grid.lists:
                     used.append(used_values(settings))
-                with_formulas = grid._replace(formulas=list_formulas(written))
+                with_formulas = grid._replace(formulas=list_formulas(Record().update(mark_given(values))))
                 for seed in seeds:  # no default depends on the seed
                     yield with_formulas, dataclasses.replace(settings, seed=fields["seed"].parse(seed)), conditions
             if not grid.overridden:
@@ -383,9 +379,9 @@ def _describe_unmet(unmet: list[tuple[str, str, Any]]) -> list[str]:
     return [f"{', '.join(names)} cannot apply {condition}" for condition, names in algorithms.items()]
 
 
-def runs_from_settings(settings_list: Iterable[Settings]) -> list[SweepRun]:
+def runs_from_settings(settings_list: Iterable[Record]) -> list[SweepRun]:
     """Make one run per distinct item of `settings_list`, with labels that tell the runs apart."""
-    return make_runs((settings, Grid({})) for settings in settings_list)
+    return make_runs((imply_again(settings), Grid({})) for settings in settings_list)
 
 
 def change_runs(runs: Iterable[SweepRun], **changes: Any) -> list[SweepRun]:
@@ -393,12 +389,11 @@ def change_runs(runs: Iterable[SweepRun], **changes: Any) -> list[SweepRun]:
     return make_runs((dataclasses.replace(run.settings, **changes), run.grid) for run in runs)
 
 
-def make_runs(pairs: Iterable[tuple[Settings, Grid]]) -> list[SweepRun]:
+def make_runs(pairs: Iterable[tuple[Record, Grid]]) -> list[SweepRun]:
     """Make one run per distinct settings, label and formulas; further runs with one name get a number, as in `.2`."""
     labels: dict[str, set[tuple[str, str]]] = {}
     runs = []
     for settings, grid in pairs:
-        settings = pin_parameters(settings)
         values = used_values(settings)
         name = hashed_run_name(values)
         seen = labels.setdefault(name, set())
@@ -408,7 +403,7 @@ def make_runs(pairs: Iterable[tuple[Settings, Grid]]) -> list[SweepRun]:
         seen.add(annotations)
         if len(seen) > 1:
             name += f".{len(seen)}"
-        runs.append(SweepRun(name, "", apply_entry_presets(settings), values, grid))
+        runs.append(SweepRun(name, "", settings, values, grid))
     if any(run.grid.label for run in runs):
         runs = [run._replace(values=run.values | {LABEL: run.grid.label or None}) for run in runs]
     if any(run.grid.formulas for run in runs):
@@ -497,7 +492,7 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
         raise unknown_name_error("column to select by", column, measures)
     if column in COSTS_TO_TARGET and not cells[0].settings.target_accuracies():
         raise InputError(f"--select={sweep.select} needs --target_accuracy")
-    clocks = {resolve_settings(run.settings).settings.clock for run in cells}
+    clocks = {run.settings.clock for run in cells}
     if column == "seconds_to_target" and any(not clock or "+" in clock for clock in clocks):
         raise InputError(f"--select={sweep.select} needs one hardware profile for all runs, such as --clock=phones:1")
     if any(not run.settings.validation_examples for run in cells):

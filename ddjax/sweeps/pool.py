@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from ddjax.backend.retries import OutageError, TransientError
 from ddjax.backend.thread_pools import ReusedPool
 from ddjax.errors import InputError
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.storage import records
 from ddjax.storage.scalars import Scalars
 from ddjax.sweeps import worker
@@ -484,7 +484,7 @@ def _show_report(
 
 
 @contextlib.contextmanager
-def open_local_workers(settings: Settings, reporter: Reporter = SILENT) -> Iterator[Pool]:
+def open_local_workers(settings: Record, reporter: Reporter = SILENT) -> Iterator[Pool]:
     """Yield a `Pool` of this process's accelerators; runs that are still active stop soon after the context exits.
 
     Raises:

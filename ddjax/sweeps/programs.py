@@ -6,7 +6,9 @@ import math
 from collections.abc import Callable, Collection, Sequence
 
 from ddjax.experiments.construction.autotuning import LONG_RUN
-from ddjax.settings.resolution import needs_reference, resolve_settings
+from ddjax.experiments.construction.derived import record_strategies
+from ddjax.settings.record import describe_decisions
+from ddjax.settings.usage import needs_reference
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Allocation, Workload, allocate_accelerators
 from ddjax.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs, split_batch
@@ -73,21 +75,29 @@ def group_programs(
     programs: list[EstimatedQueue] = []
     headings: set[tuple] = set()
     warnings: list[str] = []
-    uses_reference = any(needs_reference(resolve_settings(run.settings).entry, run.settings) for run in firsts)
+    decided = []
+    uses_reference = any(needs_reference(run.settings.entry, run.settings) for run in firsts)
     for run, (estimate, speed) in pool.measure(firsts, reporter.say):
         store.check_data(estimate.files)
         store.record_traces(run, estimate.traces)
         group = by_program[run.program]
         warnings += estimate.warnings
+        # `describe_formulas` reports the values of formulas.
+        decided.append({name: x for name, x in estimate.decisions.items() if name not in run.grid.formulas})
         if estimate.tuning:
             reporter.say(f"{run.label}: autotune picked {estimate.tuning.note}")
-            tuned = {**estimate.tuning.strategies, "autotune": False}
-            group = [member._replace(settings=dataclasses.replace(member.settings, **tuned)) for member in group]
+            tuned = (record_strategies(member.settings, estimate.tuning.strategies) for member in group)
+            group = [
+                member._replace(settings=dataclasses.replace(settings, autotune=False))
+                for member, settings in zip(group, tuned, strict=True)
+            ]
         batches = pool.job.divide(group, estimate, len(store.cells))
         batches = [_add_costs(batch, estimate, pool.process_size) for batch in batches]
         programs.append(EstimatedQueue(run.name, batches, estimate, speed))
         store.workloads[run.name] = _count_workload(batches, estimate.workload)
         _describe_data(run, estimate if uses_reference else _omit_reference(estimate), headings, reporter)
+    if lines := describe_decisions(decided):
+        reporter.say("\n".join(lines))
     for warning in dict.fromkeys(warnings):  # only now, so that a mistake in a later run stays the only message
         reporter.warn(warning)
     return programs

@@ -22,7 +22,7 @@ from ddjax.experiments.construction import inputs
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.learning import CLASSIFICATION, TASKS, infer_task
 from ddjax.settings.fields import Role, setting
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation.summaries import format_score
 from ddjax.storage.costs import build_on_one, describe_simulated_costs, dry_run_costs
 from ddjax.storage.files import find_newest
@@ -79,7 +79,7 @@ def adapt_to_task(cells: Sequence[SweepRun], flag_names: frozenset[str]) -> tupl
     task = infer_task(targets)
     changes: dict[str, Any] = {"validation_examples": min(len(targets) // 5, 2000)}
     if task is not CLASSIFICATION:
-        changes |= {name: getattr(Settings(), name) for name in inputs.FOR_CLASSES}
+        changes |= {name: getattr(Record(), name) for name in inputs.FOR_CLASSES}
     defaults = {"choco": {"compressor": ""}, "tree_dsgd": {"compressor": "sign"}}  # less than in other algorithms
     adapted = []
     for settings in (run.settings for run in cells):
@@ -106,7 +106,7 @@ def fit_rounds_to_limits(
       InputError: no run is left.
     """
 
-    def cost_key(settings: Settings) -> Settings:
+    def cost_key(settings: Record) -> Record:
         return dataclasses.replace(settings, seed=cells[0].settings.seed, **_FREE)
 
     rounds = {}
@@ -181,7 +181,7 @@ class Answer(NamedTuple):
     """
 
     text: str
-    settings: Settings
+    settings: Record
     score: float
     half: float
     seeds: int
@@ -265,7 +265,7 @@ def _describe_settings(values: Mapping[str, Any]) -> str:
     return ", ".join([values["algorithm"], *settings])
 
 
-def flag_lines(settings: Settings) -> list[str]:
+def flag_lines(settings: Record) -> list[str]:
     """Format the non-default settings that a run uses as the lines of a flag file."""
     settings = dataclasses.replace(settings, eval_every=max(1, settings.rounds // 20))
     (run,) = plan.runs_from_settings([settings])

@@ -17,6 +17,7 @@ from ddjax.settings.conditions import BINDING, PRIVACY, escapes_condition
 from ddjax.settings.fields import Role, stored_name
 from ddjax.settings.grids import LABEL
 from ddjax.settings.parameters import select_parameters
+from ddjax.settings.record import is_automatic
 from ddjax.settings.titles import format_value
 from ddjax.simulation.summaries import ADDITIONAL_METRICS, find_main_metrics, find_own_scores
 from ddjax.sweeps.plan import (
@@ -233,7 +234,7 @@ def selection_table(choices: Sequence[SelectedTrial]) -> pd.DataFrame:
         | choice.picked
         for choice in choices
     ]
-    return pd.DataFrame(rows)
+    return pd.DataFrame([{name: "auto" if is_automatic(name, x) else x for name, x in row.items()} for row in rows])
 
 
 def test_table(

@@ -18,7 +18,7 @@ import jax
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.plan import parse_shard
 from ddjax.sweeps.schedule import BatchQueue
@@ -162,7 +162,7 @@ def find_shard(text: str, host_devices: int, warn: Callable[[str], None]) -> Sha
     task = _find_array_task(os.environ)
     if not task or int(os.environ.get("SLURM_STEP_NUM_TASKS", 1)) > 1:  # a task with one process has none to join
         try:
-            settings = Settings(coordinator_address="auto", host_devices=host_devices)
+            settings = Record(coordinator_address="auto", host_devices=host_devices)
             execution.configure_jax(settings, warn, own_process=False, shares_run=False)
         except execution.JoinError as error:
             raise InputError(

@@ -41,7 +41,7 @@ from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.settings.grids import ANNOTATIONS
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.storage import files, layout
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration import corrections
@@ -58,7 +58,7 @@ from ddjax.sweeps.inventory import DIVISION, INDEX, UNFINISHED, Division, Invent
 from ddjax.sweeps.plan import SweepRun, hashed_run_name, split_copy
 from ddjax.sweeps.portable_names import adopt_planned_values, name_for_job_array
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs, read_plan
-from ddjax.sweeps.tables import Poll, Results, frame_to_csv, read_tables
+from ddjax.sweeps.tables import Poll, Results, frame_to_csv, read_tables, show_values_as_run
 from ddjax.text.phrases import format_count
 from ddjax.version import FORMAT, REVISION
 
@@ -161,7 +161,7 @@ class Store:
                 raise InputError(f"{self._mirror.locate(self.path / PLAN)!r} is no plan of a sweep; name a new folder")
             if work <= {run.name for run in cells}:
                 return {}
-        return plan.require_runs()
+        return plan.require_runs() | migration.halve_limits(plan.content, cells)
 
     def _fetch_configs(self, planned: Collection[str] | None = None) -> list[str]:
         return _fetch_configs(self._mirror, self._read_plan(), planned)
@@ -261,7 +261,7 @@ class Store:
         job: corrections.Job = "study" if plan.is_study else "sweep"
         return [(config, item) for config in configs.values() for item in corrections.find_corrections(config, job)]
 
-    def check_corrections(self, is_misread: Callable[[Mapping[str, Any], Settings], bool]) -> None:
+    def check_corrections(self, is_misread: Callable[[Mapping[str, Any], Record], bool]) -> None:
         """Raise `InputError` if further runs would be mixed with results that have a corrected error.
 
         `is_misread` is `is_read_differently`, wherever the runs are executed.
@@ -415,7 +415,9 @@ class Store:
             prefix = f"tensorboard/{cell.name}/"
             names = self._mirror.list_names(self.path, complete=False)
             self._mirror.remove(self.path, [name for name in names if name.startswith(prefix)])
-        return Scalars(folder if cell.settings.tensorboard else None, cell.values)
+        if not cell.settings.tensorboard:
+            return Scalars(None)
+        return Scalars(folder, show_values_as_run(cell.values, cell.settings.list_used().decisions))
 
     def keep(self, cell: SweepRun, outcome: Outcome) -> str:
         """Store the outcome of a run, and return its result in a few words."""

@@ -1,5 +1,6 @@
 """Tables of a sweep, made from the folders of its runs."""
 
+import contextlib
 import csv
 import io
 import itertools
@@ -15,8 +16,11 @@ import pandas as pd
 from ddjax.backend.checksums import find_damage
 from ddjax.errors import InputError
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.record import Decision, Origin, is_automatic
 from ddjax.settings.settings import Settings
+from ddjax.storage.configs import NoRunError, read_config
 from ddjax.storage.files import escape_formula
+from ddjax.storage.stored_settings import read_used_settings
 
 _CLOCK = ["seconds_train", "rounds_per_second"]  # columns that differ when a run is repeated
 _TIMES = ["cell", "seconds_compile", "seconds_train", "us_per_device_step"]
@@ -25,6 +29,8 @@ _REMEDY = "the command of the sweep repeats that run"
 _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object: "Float64"}
 
 
+# Columns that name, joined by `+`, the settings of a run whose values follow from its other settings.
+AUTOMATIC, FIXED = "automatic_settings", "fixed_settings"
 _CHUNK = 20_000  # rows that are formatted at a time
 _END = "\x03"  # marks the end of a row, because a setting may contain a line break
 Poll = Callable[[], None]  # is called often during long work, and raises an exception to end it
@@ -104,9 +110,19 @@ def read_tables(
     metrics: list[dict[str, np.ndarray]] = []
     timings: list[dict[str, Any]] = []
     failures: list[dict[str, Any]] = []
-    for name, settings in plan.items():
+    decisions = {}
+    for name in plan:
+        poll()
+        with contextlib.suppress(NoRunError):
+            decisions[name] = read_used_settings(read_config(folder_of(name))).decisions
+    of_configurations = {repr(plan[name] | {"seed": 0}): decisions[name] for name in decisions}
+    for name, values in plan.items():
         poll()
         folder = folder_of(name)
+        # A run without a record has derived the same settings as another seed has, but maybe with other values.
+        sibling = {} if name in decisions else of_configurations.get(repr(values | {"seed": 0}), {})
+        unknown = {key: x._replace(value=None) if x.origin is Origin.DERIVED else x for key, x in sibling.items()}
+        settings = show_values_as_run(values, decisions.get(name, unknown))
         if not folder.is_dir():
             if (reason := _read_reason(failure_of(name))) is not None:
                 failures.append({"cell": name, "status": "failed"} | settings | {"reason": reason})
@@ -129,9 +145,25 @@ def read_tables(
     if "spectral_gap" in flags:  # a user's setting may be older than this column
         joined = joined.drop(columns="spectral_gap", errors="ignore")
     results = Results(flags, joined, np.arange(len(runs)).repeat(lengths))
-    varied = [name for name in flags.columns[2:] if len({run.get(name) for run in plan.values()} - {None}) > 1]
+    names = flags.columns[2:].drop([AUTOMATIC, FIXED], errors="ignore")
+    varied = [name for name in names if len({run.get(name) for run in runs} - {None}) > 1]
     times = pd.concat([pd.DataFrame(timings, columns=_TIMES), flags[varied]], axis=1)
     return results, times, _build_typed_table(failures, "reason")
+
+
+def show_values_as_run(values: Mapping[str, Any], decisions: Mapping[str, Decision]) -> dict[str, Any]:
+    """Put a run's derived and fixed values into its `SweepRun.values`, and name them in `AUTOMATIC` and `FIXED`.
+
+    A value that the run has left to a reader or to the backend becomes `None`.
+    """
+    automatic = {name: None for name, value in values.items() if is_automatic(name, value)}
+    fixed = {}
+    for name, (value, origin, _) in decisions.items():
+        if origin is Origin.FIXED and values.get(name, "") is None:
+            fixed[name] = value
+        elif origin is Origin.DERIVED and name in values and values[name] != value:
+            automatic[name] = value
+    return {**values, **automatic, **fixed, AUTOMATIC: "+".join(sorted(automatic)), FIXED: "+".join(sorted(fixed))}
 
 
 def _join_metrics(runs: Sequence[dict[str, np.ndarray]], lengths: np.ndarray) -> pd.DataFrame:

@@ -28,7 +28,7 @@ from ddjax.experiments.runner import (
     ScheduleGuard,
     UndefinedScoreWarner,
 )
-from ddjax.settings.resolution import destabilizing_settings
+from ddjax.settings.checks import destabilizing_settings
 from ddjax.simulation import Progress, Simulation
 from ddjax.simulation.batch import fill_batch, iterate_batch
 from ddjax.simulation.simulation import has_data, precompile

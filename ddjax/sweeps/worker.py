@@ -28,7 +28,7 @@ from ddjax.experiments.construction import execution, inputs
 from ddjax.experiments.construction.capacity import is_out_of_memory
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.settings import extensions
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation import Simulation, memory
 from ddjax.storage import records
 from ddjax.sweeps import estimates
@@ -143,7 +143,7 @@ _lookahead = Lookahead(0, 0)
 _is_own_process = False
 
 
-def start_worker(settings: Settings, own_process: bool = True) -> int:
+def start_worker(settings: Record, own_process: bool = True) -> int:
     """Start JAX in this process, and return the number of its accelerators."""
     global _is_own_process
     _is_own_process = own_process
@@ -182,7 +182,7 @@ def _start_on_worker() -> None:
         from distributed import get_worker  # an optional extra
 
         threads = get_worker().state.nthreads
-        start_worker(Settings(host_devices=threads))
+        start_worker(Record(host_devices=threads))
         del _accelerators[threads:], _idle[threads:]
 
 

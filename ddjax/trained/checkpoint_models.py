@@ -10,7 +10,7 @@ import numpy as np
 from ddjax.errors import InputError
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.models import ACTIVATIONS, MODELS
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.storage.model_files import Trained
 
@@ -39,7 +39,7 @@ def read_checkpoint_models(folder: Path, config: Mapping[str, Any], models: str)
         group, keys = _PARAMETER.findall(path)[0]
         name = ".".join(re.findall(r"\['?(.*?)'?\]", keys))
         parameters.setdefault(group, {})[name] = array if group else array[None]
-    settings = Settings(models=models, devices=flags["devices"], feature_views=flags["feature_views"])
+    settings = Record(models=models, devices=flags["devices"], feature_views=flags["feature_views"])
     is_honest = ~np.isnan(np.array(evaluation["score"], float))
     has_devices = "0" in parameters
     trained = []

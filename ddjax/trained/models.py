@@ -31,7 +31,7 @@ from ddjax.models.modules import is_converted
 from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import FeatureView
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.storage.model_files import Contents, Trained, load_models
 from ddjax.text.commands import command_invocation, quote
@@ -209,7 +209,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         with self._recorded():
             if not (self._can_construct(trained) or flags["adapters"]):
                 return {name: torch.from_numpy(np.array(array)) for name, array in weights.items()}
-            with execution.precision_scope(Settings(precision=flags["precision"])):
+            with execution.precision_scope(Record(precision=flags["precision"])):
                 self._check(trained)
             shape = tuple(metadata["inputs"]["shape"])
             if not trained.view.is_whole:
@@ -222,7 +222,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         """Return the variables of a device's JAX model; see `TrainedRun.variables`."""
         weights = self.weights(device)
         trained = self.select(device)[0]
-        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+        with execution.precision_scope(Record(precision=self._config["flags"]["precision"])), self._recorded():
             if self._can_construct(trained):
                 raise InputError(f"{trained.model!r} is a PyTorch model, whose weights state_dict() returns")
             module: Any = make_abstract_module(self._constructor(trained.model, trained.view))
@@ -243,7 +243,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         trained = self._models[0] if device is None else self.select(device)[0]
         if device is not None and not trained.view.is_whole:
             x = x.take(range(*trained.view.find_range(x.shape[1:])), 1 if x.ndim == 2 else 2)
-        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+        with execution.precision_scope(Record(precision=self._config["flags"]["precision"])), self._recorded():
             if self._can_construct(trained) and (device is not None or trained.view.is_whole):
                 make = self._constructor(trained.model, trained.view)
                 (network,) = find_networks(nnx.eval_shape(lambda: make(nnx.Rngs(0)))).values()
@@ -256,7 +256,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         trained = self._models[0] if device is None else self.select(device)[0]
         if not trained.included or not trained.view.is_whole or self._customization.interface:
             return x
-        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+        with execution.precision_scope(Record(precision=self._config["flags"]["precision"])), self._recorded():
             make: Any = None if self._can_construct(trained) else self._constructor(trained.model, trained.view)
         is_reshaped = make and make.behavior and make.behavior.layout != tuple(self._config["data"]["inputs"]["shape"])
         return x.reshape(len(x), *make.behavior.layout) if is_reshaped else x
@@ -312,7 +312,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         """
         models = self.select(device)
         metadata = self._config["data"]
-        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])), self._recorded():
+        with execution.precision_scope(Record(precision=self._config["flags"]["precision"])), self._recorded():
             self._check_computation(models, (device == "each", device == "mean", x.shape, x.dtype))
             if metadata["task"] == "own":
                 return self._predict_outputs(device, models, x)
@@ -343,7 +343,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def _customization(self) -> Customization:
         """Return what the run has recorded of its inputs, its outputs and its frozen parameters."""
         frozen = {(model.model, model.view): FrozenParameters(model.frozen) for model in self._models if model.frozen}
-        with execution.precision_scope(Settings(precision=self._config["flags"]["precision"])):
+        with execution.precision_scope(Record(precision=self._config["flags"]["precision"])):
             return Customization.from_metadata(self._config["data"])._replace(frozen=tuple(frozen.items()))
 
     def _learner(self, model: str, view: FeatureView) -> Learner:

@@ -30,7 +30,7 @@ from ddjax.models.recognition import is_pair
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.settings.extensions import INCLUDING, pin_files
 from ddjax.settings.objects import ObjectNames, bind_registered, identify_model
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record, UsedSettings
 from ddjax.simulation.checkpoint import list_steps
 from ddjax.simulation.runner import evaluate_snapshot
 from ddjax.simulation.summaries import find_main_metrics
@@ -42,6 +42,7 @@ from ddjax.storage.migration.inputs import recover_metadata
 from ddjax.storage.migration.runs import upgrade_config
 from ddjax.storage.mirror import download_folder
 from ddjax.storage.model_files import Contents, collect_models, load_models, select_models
+from ddjax.storage.stored_settings import read_used_settings
 from ddjax.text.phrases import format_count
 from ddjax.trained.checkpoint_models import read_checkpoint_models
 from ddjax.trained.models import TrainedModels, channels_first
@@ -124,6 +125,14 @@ class TrainedRun:
         if not self._config["data"]:
             self._config["data"] = recover_metadata(self._config, self._download_checkpoints())
         return self._config["data"]
+
+    @property
+    def settings(self) -> UsedSettings:
+        """The value of each setting that the run used, as in `run.settings.learning_rate` or `dict(run.settings)`.
+
+        `run.settings.decisions[name]` also has the `origin` of a value and, if ddjax chose it, the `reason`.
+        """
+        return read_used_settings(self._config)
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -351,7 +360,7 @@ class TrainedRun:
 
     def _read(self, data: Any) -> NewExamples:
         with (
-            execution.precision_scope(Settings(precision=self._flags["precision"])),
+            execution.precision_scope(Record(precision=self._flags["precision"])),
             use_recorded(self._config, self._places),
         ):
             options = read_options(self._flags)

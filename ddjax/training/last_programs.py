@@ -9,7 +9,7 @@ import jax
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.registry import bound_objects
 from ddjax.settings.objects import bind_components
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation.simulation import Simulation, count_constant_bytes, drop_data
 
 _MOST_BYTES = 2**20  # of the constants that stay in memory
@@ -21,7 +21,7 @@ class LastPrograms:
     def __init__(self) -> None:
         self._entry: tuple[dict[str, object], Simulation] | None = None  # with the options of JAX
 
-    def find(self, settings: Settings) -> Simulation | None:
+    def find(self, settings: Record) -> Simulation | None:
         """Return the simulation that a run may reuse if it would compile the same programs."""
         entry = self._entry
         if entry is None or entry[0] != jax.config.values or not _has_only_builtin_code(settings):
@@ -38,7 +38,7 @@ class LastPrograms:
             self._entry = jax.config.values, drop_data(simulation)
 
 
-def _has_only_builtin_code(settings: Settings) -> bool:
+def _has_only_builtin_code(settings: Record) -> bool:
     """Return whether a run has no object of the user's; data in memory count, too, because they must be freed."""
     objects = bound_objects(*vars(bind_components(settings)).values())
     return not (objects or settings.include or settings.debug)

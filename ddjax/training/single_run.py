@@ -24,9 +24,8 @@ from ddjax.descriptions.overview import describe_experiment
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
-from ddjax.experiments.construction.completion import complete_settings, list_chosen_names
 from ddjax.experiments.construction.experiment import build_experiment
-from ddjax.experiments.construction.preferences import prefer_for_data
+from ddjax.experiments.construction.rules import Sources
 from ddjax.experiments.file_names import CONFIG
 from ddjax.experiments.runner import (
     Callback,
@@ -38,25 +37,16 @@ from ddjax.experiments.runner import (
     UndefinedScoreWarner,
 )
 from ddjax.experiments.weaknesses import describe_weaknesses
-from ddjax.settings.distillation_weight import describe_default_weight
+from ddjax.settings.checks import describe_idle_settings
+from ddjax.settings.record import DEFAULTS, Record
 from ddjax.settings.request import GivenSettings
-from ddjax.settings.resolution import (
-    apply_entry_presets,
-    describe_idle_settings,
-    describe_replaced_zeros,
-    pin_parameters,
-    unmet_conditions,
-    unused_settings,
-)
-from ddjax.settings.settings import Settings
 from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.storage.model_files import check_disk_space, select_models
 from ddjax.storage.records import SECRET_NOISE
 from ddjax.storage.resuming import (
+    decide_or_resume,
     recorded_models,
     recorded_strategies,
-    restore_device_count,
-    restore_saved_settings,
     saved_config,
 )
 from ddjax.storage.run_folder import RunFolder
@@ -165,45 +155,10 @@ def _adapt_caller(caller: Caller, mirror: Mirror) -> Caller:
 def _open_and_train(
     request: GivenSettings, mirror: Mirror, callbacks: Sequence[Callback], caller: Caller, clock: Clock
 ) -> TrainingEnd:
-    """Complete and check the settings, start JAX, and train while the folder is locked."""
-    settings = restore_device_count(request.take(Settings), request.present)
-    chosen_names = list_chosen_names(settings, request.present)
-    notes: list[str] = []
-    settings = complete_settings(
-        settings, request.present, request.inherited, say=caller.say, tell=notes.append, reads_data=False
-    )
-    idle = unused_settings(settings, request.inherited)
-    unmet = unmet_conditions(settings)
-    with recorded_models(restore_saved_settings(settings, request.present - {*idle})) as settings:
-        for note in () if settings.resume else notes:  # a resumed run keeps its stored values
-            caller.say(note)
-        for name in unmet:
-            if not getattr(settings, name):  # the stored run, which takes precedence over a flag file, lacks it
-                remedy = f"--{name}={getattr(Settings, name)} continues the run as it began"
-                raise InputError(f"{settings.algorithm} cannot apply --{name}; {remedy}")
-        if note := describe_default_weight(settings, request.present):
-            caller.say(note)
-        settings.check()
-        settings = pin_parameters(settings)
-        settings = apply_entry_presets(settings)
+    """Decide and check the settings, start JAX, and train while the folder is locked."""
+    start = partial(_start_jax, caller=caller)
+    with recorded_models(decide_or_resume(Sources(request.list_decisions(), request.inherited), start)) as settings:
         stores = caller.own_process or settings.output_dir
-        for name in ("resume", "checkpoint_every", "tensorboard"):
-            if getattr(settings, name) and not stores:
-                raise InputError(f"--{name} needs a folder; set --output_dir")
-        if settings.checkpoint_minutes not in (0, Settings.checkpoint_minutes) and not stores:
-            raise InputError("--checkpoint_minutes needs a folder; set --output_dir")
-        if settings.tensorboard:
-            check_tensorboard(settings.output_dir)
-        execution.configure_jax(settings, caller.warn, own_process=caller.own_process)
-        if jax.process_count() > 1:
-            if stores and not jax.distributed.is_initialized():  # the hosts of a TPU pod find each other without it
-                raise InputError(
-                    f"this run spans {jax.process_count()} processes, which cannot save a checkpoint without "
-                    "jax.distributed; give --coordinator_address=auto on every host"
-                )
-            caller.interrupted()  # from now on, no process ends alone; they agree on a round
-        if not settings.resume:
-            settings = prefer_for_data(settings, chosen_names, caller.say)
         folder = RunFolder(settings, mirror, caller.warn, defers_code=True) if stores else None
         try:
             if folder and request.values["resume"] and not settings.resume:
@@ -228,12 +183,32 @@ def _open_and_train(
                     folder.upload()
 
 
-def _build_and_trace(settings: Settings) -> TraceRecord:
+def _start_jax(settings: Record, caller: Caller) -> None:
+    """Check the settings of the folder and of the processes, and configure JAX for them."""
+    settings.check()
+    stores = caller.own_process or settings.output_dir
+    for name in ("resume", "checkpoint_every", "tensorboard", "checkpoint_minutes"):
+        if getattr(settings, name) not in (0, DEFAULTS[name]) and not stores:
+            raise InputError(f"--{name} needs a folder; set --output_dir")
+    if settings.tensorboard:
+        check_tensorboard(settings.output_dir)
+    execution.configure_jax(settings, caller.warn, own_process=caller.own_process)
+    if jax.process_count() == 1:
+        return
+    if stores and not jax.distributed.is_initialized():  # the hosts of a TPU pod find each other without it
+        raise InputError(
+            f"this run spans {jax.process_count()} processes, which cannot save a checkpoint without "
+            "jax.distributed; give --coordinator_address=auto on every host"
+        )
+    caller.interrupted()  # from now on, no process ends alone; they agree on a round
+
+
+def _build_and_trace(settings: Record) -> TraceRecord:
     return trace_users_code(build_experiment(dataclasses.replace(settings, autotune=False)))
 
 
 def _train(
-    settings: Settings,
+    settings: Record,
     request: GivenSettings,
     folder: RunFolder | None,
     callbacks: Sequence[Callback],
@@ -277,17 +252,14 @@ def _train(
         reason = "" if resume else ", because the run had no checkpoint"
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
-    for warning in (
-        *describe_replaced_zeros(settings, request.present),
-        *describe_idle_settings(settings, request.present),
-        *describe_weaknesses(experiment),
-    ):
+    for warning in (*describe_idle_settings(settings, request.present), *describe_weaknesses(experiment)):
         caller.warn(warning)
 
     path = folder.path if folder else None
     summary = None
     writes = folder if jax.process_index() == 0 else None
-    scalars = Scalars(writes.path / "tensorboard" if writes and settings.tensorboard else None, settings.values())
+    board = writes.path / "tensorboard" if writes and settings.tensorboard else None
+    scalars = Scalars(board, experiment.settings.list_used())
     saver = Checkpointer(folder) if folder else None
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
     observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn)]
@@ -323,7 +295,7 @@ def _run_to_end(run: Run, saver: Checkpointer | None, interrupted: Callable[[], 
         return run.state.summary
 
 
-def _mesh_as_in_command(settings: Settings) -> tuple[jax.sharding.Mesh | None, str]:
+def _mesh_as_in_command(settings: Record) -> tuple[jax.sharding.Mesh | None, str]:
     """Return the JAX mesh that the command `ddjax train` would use, and a note for the user.
 
     The mesh is `None` on accelerators and in multi-process runs. The note is empty unless JAX has too few CPU devices.

@@ -94,7 +94,7 @@ def test_image_views_move_pixels_and_invent_none():
 @pytest.mark.parametrize(("models", "views"), [("cnn", "images"), ("cnn:2+mlp:2", "mixtures"), ("linear", "mixtures")])
 def test_only_convolutional_models_get_shifted_images(models, views):
     experiment = build(Settings(algorithm="augmented_distillation", dataset="digits", devices=4, models=models))
-    assert experiment.resolved.settings.views == views
+    assert experiment.settings.views == views
 
 
 def test_a_mixer_that_needs_a_running_value_is_refused():

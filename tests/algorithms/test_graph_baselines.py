@@ -18,6 +18,7 @@ import optax
 import pytest
 from testlib.loops import Drawn, joined, step_on
 from testlib.pooled import distance, regression
+from testlib.records import plain_record
 from testlib.small import CLASSES, DEVICES, DIMENSIONS, RATE, close, compressor, make_learners, rounds, small_problem
 
 import ddjax
@@ -26,7 +27,6 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.mixing.gossip import gossip
 from ddjax.networks import build_graph, build_topology
-from ddjax.settings.resolution import resolve_settings
 
 KEY = jax.random.key(7)  # of `rounds`
 PARAMETERS = CLASSES * (DIMENSIONS + 1)
@@ -256,7 +256,7 @@ def test_quasi_global_momentum_refuses_other_steps_than_it_counts_with(optimizer
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"algorithm": "local_dsgd", "local_epochs": 2}, "local_epochs is not used by local_dsgd"),
+        ({"algorithm": "local_dsgd", "local_epochs": 2}, "local_dsgd fixes --local_epochs=1"),
         ({"algorithm": "local_dsgd", "local_steps": 2}, "local_steps or --local_epochs, not both"),
         ({"algorithm": "dsgd", "momentum": 0.5}, "it belongs to .*quasi_global_momentum"),
         ({"algorithm": "relaysgd", "mixing": "choco"}, "mixing is not used by relaysgd"),
@@ -270,7 +270,7 @@ def test_settings_that_do_not_go_with_them_are_refused(settings, message):
 
 
 def test_local_dsgd_is_dsgd_with_one_epoch_a_round():
-    named = Settings(algorithm="local_dsgd")
-    assert resolve_settings(named).settings == Settings(algorithm="local_dsgd", local_epochs=1)
+    named = plain_record(algorithm="local_dsgd")
+    assert named.local_epochs == 1
     assert ALGORITHMS["local_dsgd"].build is ALGORITHMS["dsgd"].build
-    assert not {"local_steps", "local_epochs"} & resolve_settings(named).used
+    assert not {"local_steps", "local_epochs"} & named.used

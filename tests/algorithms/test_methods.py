@@ -9,9 +9,10 @@ import numpy as np
 import pandas as pd
 import pytest
 from flax import nnx
+from testlib.records import plain_record
 
 import ddjax
-from ddjax.experiments import Settings, add_setting
+from ddjax.experiments import add_setting
 from ddjax.mixing.compression import COMPRESSORS, declare_unbiased, top_k
 from ddjax.sweeps.plan import SweepSettings, plan_runs
 
@@ -200,7 +201,7 @@ def test_a_method_keeps_its_default_and_the_bounds_if_an_added_setting_changes()
         return {"x": s.x - damping_factor * step_size * net.average(net.grad(s.x))}
 
     add_setting("damping_factor", 2.0, "Factor of the step size.", minimum=0)
-    assert Settings(algorithm="own_default").damping_factor == 0.5
+    assert plain_record(algorithm="own_default").damping_factor == 0.5
     with pytest.raises(ddjax.InputError, match="damping_factor must be"):
         ddjax.train(algorithm=own_default, damping_factor=-1.0, **SMALL)
 

@@ -5,15 +5,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from testlib.records import plain_record
 from testlib.small import CLASSES, DEVICES, close, compressor, make_learners, small_problem
 
 import ddjax
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.rule import make_rule
-from ddjax.experiments import Settings, build
+from ddjax.experiments import build
 from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.networks import Faulty
-from ddjax.settings.resolution import check_settings
+from ddjax.settings.checks import check_settings
 
 SIZE = 20  # of the reference set
 # One minibatch holds all examples of a round, so their order does not matter.
@@ -107,8 +108,8 @@ def test_the_local_steps_do_not_reuse_a_forward_pass_from_before_a_phase():
 )
 def test_the_settings_of_the_joint_loss_are_not_used_without_it(function, used):
     function.__name__ = function.__name__.strip("<>")
-    resolved = check_settings(Settings(consensus=ddjax.consensus_rule(function), distillation_weight=3.0))
-    assert resolved.used & {"temperature", "distillation_weight", "divergence", "polyak_limit"} == used
+    settings = check_settings(plain_record(consensus=ddjax.consensus_rule(function), distillation_weight=3.0))
+    assert settings.used & {"temperature", "distillation_weight", "divergence", "polyak_limit"} == used
 
 
 def test_the_default_of_a_parameter_can_decide_what_a_rule_calls():
@@ -117,8 +118,8 @@ def test_the_default_of_a_parameter_can_decide_what_a_rule_calls():
         net.distill(net.mix(net.predict()), epochs=passes)
 
     rule = ddjax.consensus_rule(repeats)
-    assert "polyak_limit" not in check_settings(Settings(consensus=rule)).used
-    assert "polyak_limit" not in build(**RUN, consensus=rule).resolved.used
+    assert "polyak_limit" not in check_settings(plain_record(consensus=rule)).used
+    assert "polyak_limit" not in build(**RUN, consensus=rule).settings.used
 
 
 def test_a_rule_without_targets_gets_no_warning_that_they_lag():

@@ -5,14 +5,14 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from testlib.loops import Drawn, joined, step_on, with_bias
+from testlib.records import plain_record
 from testlib.small import jit, make_learners, small_problem
 
 import ddjax
-from ddjax.experiments import Settings, build
+from ddjax.experiments import build
 from ddjax.learning import draw_without_replacement, round_keys
 from ddjax.learning.reference_phase import draw_reference
 from ddjax.networks import Faulty, as_network
-from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation.accounting import count_bytes
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.timing import Timing
@@ -137,8 +137,8 @@ def test_every_fit_costs_energy_with_a_server_and_over_a_tree(tmp_path):
 
 def test_a_run_says_which_mixer_it_takes_and_whether_decay_applies():
     def resolve(**settings):
-        _, effective, used = resolve_settings(Settings(algorithm="student_distillation", **settings))
-        return effective.mixing, "decay" in used
+        record = plain_record(algorithm="student_distillation", **settings)
+        return record.mixing, "decay" in record.used
 
     assert resolve() == resolve(mixing="tree", participation=0.5) == ("tree", True)
     assert resolve(churn="3:1") == resolve(message_loss=0.1) == resolve(participation=0.3) == ("server", True)

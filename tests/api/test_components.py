@@ -15,10 +15,11 @@ from flax import nnx
 
 import ddjax
 from ddjax import registry
-from ddjax.experiments import Settings, build
+from ddjax.experiments import build
 from ddjax.hashing.identity import identify
 from ddjax.mixing.compression import uint8
 from ddjax.mixing.median import median
+from ddjax.settings.settings import Settings
 
 X = np.random.default_rng(0).normal(size=(120, 4)).astype("f")
 Y = (X[:, 0] > 0) + 2 * (X[:, 1] > 0)
@@ -89,8 +90,8 @@ def test_a_module_that_registers_an_algorithm_can_be_reloaded(monkeypatch):
     Path("my_algorithm.py").write_text(ALGORITHM.format("local"), "utf-8")
     importlib.reload(module)
     del sys.modules["my_algorithm"]
-    assert build(**SMALL | {"algorithm": "mine"}).resolved.entry.build is ddjax.local
-    assert build(first.settings).resolved.entry.build is ddjax.dsgd
+    assert build(**SMALL | {"algorithm": "mine"}).settings.entry.build is ddjax.local
+    assert build(first.settings).settings.entry.build is ddjax.dsgd
 
 
 def test_an_identity_covers_the_attributes_that_the_code_reads(monkeypatch):
@@ -130,13 +131,15 @@ def test_an_early_stop_is_not_called_complete():
 def test_settings_take_the_keywords_of_train():
     Path("mine.flags").write_text("--algorithm=fedprox  # a comment\n--proximal_weight=0.5\n--rounds=7\n", "utf-8")
     clients = [(X[n::3], Y[n::3]) for n in range(3)]
-    settings = Settings(
+    request = Settings(
         flagfile="mine.flags", algorithm="fedavg", dataset=clients, models=from_args, logit_adjustment=np.float32(1),
         learning_rate=None, metrics=["f1_macro", "confusion"], output_dir=Path("a"), optimizer=optax.adam(0.1),
     )  # fmt: skip
+    experiment = build(request)
+    settings = experiment.settings
     assert (settings.devices, settings.partition, settings.rounds, settings.logit_adjustment) == (3, "natural", 7, 1)
     assert (settings.learning_rate, settings.metrics, settings.output_dir) == (0, "f1_macro+confusion", "a")
-    assert build(settings).population.parameter_counts() == [5 * 3 + 4 * 4]
+    assert experiment.population.parameter_counts() == [5 * 3 + 4 * 4]
     assert Settings(dataset=(X, Y)) == Settings(dataset=(X.copy(), Y)) != Settings(dataset=(X, Y % 2))
 
 

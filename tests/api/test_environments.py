@@ -27,6 +27,7 @@ from ddjax.experiments.construction.execution import configure_jax
 from ddjax.figures.figure_style import Figure, default_style
 from ddjax.figures.line_figure import figure_bytes
 from ddjax.registry import bound_objects
+from ddjax.settings.record import Record
 
 ROOT = Path(__file__).parents[2]
 
@@ -41,7 +42,7 @@ def test_a_cuda_plugin_of_another_version_is_named_with_its_remedy(cuda, version
     )
     monkeypatch.syspath_prepend(tmp_path)
     messages = []
-    configure_jax(Settings(), messages.append, own_process=False)
+    configure_jax(Record(), messages.append, own_process=False)
     remedies = [message.partition("run: ")[2] for message in messages]
     assert remedies == ([f"pip install jax-cuda{cuda}-plugin=={jaxlib.__version__}"] if version == "0.99.1" else [])
 
@@ -67,7 +68,8 @@ FLAG_FILE = """
 import os, jax
 from ddjax.experiments import Settings
 from ddjax.experiments.construction.execution import configure_jax
-configure_jax(Settings(), own_process=False)
+from ddjax.settings.record import Record
+configure_jax(Record(), own_process=False)
 print(os.environ["XLA_FLAGS"], jax.device_count())
 """
 
@@ -85,7 +87,7 @@ def test_xla_flags_may_name_a_file(tmp_path, launch):
 def test_a_missing_file_of_xla_flags_is_refused(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "xla_dump_to=folder")
     with pytest.raises(ddjax.InputError, match="XLA_FLAGS='xla_dump_to=folder' is neither flags nor a readable file"):
-        configure_jax(Settings(), own_process=False)
+        configure_jax(Record(), own_process=False)
 
 
 @pytest.fixture

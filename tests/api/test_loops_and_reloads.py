@@ -11,10 +11,10 @@ import jax
 import numpy as np
 import pytest
 from flax import linen, nnx
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
-from ddjax.experiments import Settings
 
 SMALL = {"algorithm": "dsgd", "models": "linear", "devices": 4, "rounds": 4, "eval_every": 2, "verbose": False}
 X = np.random.default_rng(0).normal(size=(80, 4)).astype(np.float32)
@@ -82,7 +82,7 @@ for title in "first", "second":
 
 def test_an_imported_method_or_rule_follows_a_reload(tmp_path, monkeypatch):
     def find_title(method):
-        return ALGORITHMS[Settings(algorithm=method).algorithm].title
+        return ALGORITHMS[plain_record(algorithm=method).algorithm].title
 
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
@@ -95,7 +95,7 @@ def test_an_imported_method_or_rule_follows_a_reload(tmp_path, monkeypatch):
             (tmp_path / "edited.py").write_text(MODULE.format(title=title, factor=factor), "utf-8")
             importlib.reload(module)
             assert [*map(find_title, [method, *variants])] == [title, "first", "second"]
-            assert CONSENSUS[Settings(consensus=rule).consensus].declared["trust"].default == factor
+            assert CONSENSUS[plain_record(consensus=rule).consensus].declared["trust"].default == factor
     finally:
         del sys.modules["edited"]
 

@@ -6,12 +6,13 @@ import numpy as np
 import optax
 import pytest
 from scipy.special import softmax
+from testlib.records import plain_record
 
 import ddjax
-from ddjax.experiments import Settings, build
+from ddjax.experiments import build
 from ddjax.learning.losses import lift_masked_logits
 from ddjax.mixing.compression import apply_per_position, top_classes
-from ddjax.settings.resolution import check_settings
+from ddjax.settings.checks import check_settings
 
 DIGITS = ddjax.load_dataset("digits")
 X, X_TEST = (np.float32(x).reshape(-1, 64) / 16 for x in (DIGITS.x_train, DIGITS.x_test))
@@ -40,7 +41,7 @@ def test_perplexity_and_predictions_are_those_of_the_models_at_any_temperature()
     ],
 )
 def test_a_temperature_without_effect_is_accepted_but_not_used(settings, is_used):
-    assert ("temperature" in check_settings(Settings(**settings, temperature=4.0)).used) == is_used
+    assert ("temperature" in check_settings(plain_record(**settings, temperature=4.0)).used) == is_used
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import optax
 import pytest
 import scipy.sparse
 from flax import nnx
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.changes.code_changes import compare_code
@@ -40,28 +41,30 @@ def test_settings_keep_their_objects(duplicate):
     settings = Settings(models=mlp, dataset=(X, Y))
     restored = duplicate(settings)
     assert restored == settings != dataclasses.replace(settings, models="mlp")
-    assert MODELS[duplicate(settings.models)].source.source is mlp
+    assert restored.models is mlp
+    assert MODELS[duplicate(plain_record(models=mlp)).models].source.source is mlp
     np.testing.assert_equal(*(ddjax.load_dataset(data).x_train for data in (restored.dataset, (X, Y))))
 
 
 def test_a_pickle_keeps_local_functions_or_refuses():
-    settings = Settings(optimizer=optax.sgd(0.5))
+    assert repickle(Settings(optimizer=optax.sgd(0.5))).optimizer.update(2.0, (optax.EmptyState(),) * 2)[0] == -1
+    settings = plain_record(optimizer=optax.sgd(0.5))
     optimizer = OPTIMIZERS[repickle(settings).optimizer].build(0)
     assert optimizer.update(2.0, optimizer.init(0.0))[0] == -1
     with pytest.raises(ddjax.InputError, match=r"model 'lambda' cannot be pickled.*lock"):
-        pickle.dumps(Settings(models=lambda rngs, lock=threading.Lock(): mlp(rngs)))  # noqa: B008
+        pickle.dumps(plain_record(models=lambda rngs, lock=threading.Lock(): mlp(rngs)))  # noqa: B008
 
 
 def test_a_registered_component_does_not_come_back_as_the_builtin_one():
     with MODELS.lend(entry := module_entry(mlp)):
-        restored = repickle(bind_components(Settings(models="mlp")))
+        restored = repickle(plain_record(models="mlp"))
         assert MODELS[bind_components(restored).models] is entry
     with pytest.raises(ddjax.InputError, match="user's model 'mlp', which this process has not registered"):
         bind_components(restored)
 
 
 def test_a_function_does_not_replace_the_name_beside_it():
-    assert Settings(models=[mlp, "mlp"], devices=2).models == "mlp_2:1+mlp:1"
+    assert plain_record(models=[mlp, "mlp"], devices=2).models == "mlp_2:1+mlp:1"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pandas as pd
 import pytest
 from testlib.commands import cells, settings
+from testlib.records import plain_record
 
 from ddjax.cli import advise as advice
 from ddjax.sweeps import frontier, plan, recommendation
@@ -99,15 +100,14 @@ def test_the_search_suits_the_task_and_the_algorithm():
     assert metric == "mse"
     assert {cell.settings.divergence for cell in adapted} == {"squared_euclidean"}
     assert {cell.settings.logit_adjustment for cell in adapted} == {0, 1}  # given by the user, so it stays
-    assert {cell.settings.compressor for cell in adapted if cell.settings.algorithm == "choco"} == {""}
+    assert {cell.settings.compressor for cell in adapted if cell.settings.algorithm == "choco"} == {"top_k:0.01"}
 
 
 @pytest.mark.parametrize("text", ["my data.csv", "it's $HOME.csv", "a/b.csv"])
 def test_flags_are_read_as_they_were(tmp_path, text):
-    from ddjax.experiments import Settings
     from ddjax.settings.flag_files import expand_flag_files
 
-    (tmp_path / "x.flags").write_text("\n".join(recommendation.flag_lines(Settings(dataset=text))), "utf-8")
+    (tmp_path / "x.flags").write_text("\n".join(recommendation.flag_lines(plain_record(dataset=text))), "utf-8")
     assert f"--dataset={text}" in expand_flag_files([f"--flagfile={tmp_path / 'x.flags'}"])
 
 

@@ -22,7 +22,7 @@ from ddjax.cli.console import print_wall_time
 from ddjax.descriptions.messages import compare_with_model_size, message_lines
 from ddjax.descriptions.overview import data_lines
 from ddjax.experiments import Settings, build, result_rows
-from ddjax.settings.resolution import unused_settings
+from ddjax.settings.checks import unused_settings
 from ddjax.simulation import Evaluation, Progress
 from ddjax.storage import records
 from ddjax.sweeps import plan

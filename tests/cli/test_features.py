@@ -9,12 +9,12 @@ import pytest
 from flax import nnx
 from PIL import Image
 from testlib.commands import call, one_line
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.cli import features
 from ddjax.data import load_dataset
 from ddjax.errors import InputError
-from ddjax.experiments import Settings
 from ddjax.experiments.construction.inputs import device_groups, load_device_dataset
 from ddjax.models import build_model
 
@@ -162,7 +162,7 @@ def test_each_model_reads_its_own_tokens(tmp_path, models):
     y = np.arange(24) % 2
     np.savez(tmp_path / "texts", x_train=TEXTS * 4, y_train=y, x_test=TEXTS, y_test=y[:6])
     names = [str(models / "text"), str(models / "other")]
-    settings = Settings(dataset=f"{tmp_path}/texts.npz", models=f"{names[0]}:2+linear:1+{names[1]}:1", devices=4)
+    settings = plain_record(dataset=f"{tmp_path}/texts.npz", models=f"{names[0]}:2+linear:1+{names[1]}:1", devices=4)
     dataset, words = load_device_dataset(settings), load_dataset(settings.dataset)
     ids = [transformers.AutoTokenizer.from_pretrained(name)(TEXTS)["input_ids"] for name in names]
     width = max(map(len, ids[0]))

@@ -222,7 +222,10 @@ def test_combinations_run_and_their_links_add_up_to_what_the_tables_say(tmp_path
         (["--mixing=choco", "--consensus=neighbors"], "keeps no estimate"),
         (["--mixing=server", "--consensus_step_size=1.5"], "unstable here: it must be below 1"),
         (["--mixing=gossip", "--consensus_step_size=3"], "unstable here: it must be below 1"),
-        (["--algorithm=server_distillation", "--consensus=tracking"], "--consensus is not used by server_distillation"),
+        (
+            ["--algorithm=server_distillation", "--consensus=tracking"],
+            "server_distillation fixes --consensus=neighbors",
+        ),
         (["--algorithm=co_regularization", "--divergence=kl"], "--divergence is not used by co_regularization"),
         (["--local_steps=3", "--local_epochs=2"], "not both"),
         (["--local_epochs=2000000000"], "exceed the largest step count"),

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import scipy.sparse
+from testlib.records import plain_record
 from testlib.samples import sample
 from testlib.tiny_runs import base_settings
 from testlib.variations import CHECKED, VARIATIONS, is_used, try_build, vary
@@ -10,9 +11,7 @@ from testlib.variations import CHECKED, VARIATIONS, is_used, try_build, vary
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.data import sparse as sparse_data
-from ddjax.experiments import Settings
 from ddjax.experiments.construction import sparse
-from ddjax.settings.resolution import resolve_settings
 
 MATRIX = scipy.sparse.random_array((240, 12), density=0.2, dtype=np.float32, rng=np.random.default_rng(0)).tocsr()
 DATA = {"dataset": (MATRIX, np.arange(240) % 3), "models": "logistic", "reference_size": None}
@@ -21,7 +20,7 @@ NAMES = [name for name in CHECKED if not {name, *VARIATIONS.get(name, (0, {}))[1
 
 
 def list_obstacles(keywords):
-    return [*sparse.list_dense_settings(resolve_settings(Settings(**keywords)))]
+    return [*sparse.list_dense_settings(plain_record(**keywords))]
 
 
 SPARSE_ALGORITHMS = [name for name in ALGORITHMS.own if not list_obstacles(base_settings(name, reference_size=None))]

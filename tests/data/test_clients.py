@@ -7,11 +7,11 @@ import pickle
 import numpy as np
 import pandas as pd
 import pytest
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.data.partitioning.index_files import read_index_file
 from ddjax.data.readers.plain_pickles import load_plain_pickle
-from ddjax.experiments import Settings
 from ddjax.experiments.construction.inputs import prepare_inputs
 
 ROWS = np.arange(120)
@@ -20,7 +20,7 @@ THIRDS = [ROWS[n::3] for n in range(3)]
 
 
 def prepare(**keywords):
-    settings = Settings(**{"algorithm": "fedavg", "models": "linear", "standardize": "none"} | keywords)
+    settings = plain_record(**{"algorithm": "fedavg", "models": "linear", "standardize": "none"} | keywords)
     return prepare_inputs(settings, ddjax.build_topology("ring", settings.devices), 1)
 
 
@@ -52,7 +52,7 @@ def test_no_client_vanishes(form, seed):
 
 def test_a_client_without_examples_is_named():
     with pytest.raises(ddjax.InputError, match="client 'b': it has no example"):
-        Settings(dataset={"a": (X, Y), "b": (X[:0], Y[:0])})
+        plain_record(dataset={"a": (X, Y), "b": (X[:0], Y[:0])})
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -142,7 +142,7 @@ class TestPyTorch:
             for part in THIRDS
         ]
         problem, _ = prepare(dataset={"train": loaders, "test": self.whole}, reference_dataset="none")
-        assert (held(problem), Settings(dataset=loaders).batch_size) == ([{*part} for part in THIRDS], 7)
+        assert (held(problem), plain_record(dataset=loaders).batch_size) == ([{*part} for part in THIRDS], 7)
 
     def test_a_loader_applies_its_collation(self):
         def collate(items):
@@ -162,9 +162,9 @@ class TestPyTorch:
                 return whole[row][0] + (torch.rand(()) < 0.2), whole[row][1]
 
         with pytest.raises(ddjax.InputError, match="random augmentation"):
-            Settings(dataset=Noisy())
+            plain_record(dataset=Noisy())
         with pytest.raises(ddjax.InputError, match="sampler WeightedRandomSampler"):
-            Settings(dataset=self.data.DataLoader(whole, sampler=self.data.WeightedRandomSampler(ROWS + 1.0, 120)))
+            plain_record(dataset=self.data.DataLoader(whole, sampler=self.data.WeightedRandomSampler(ROWS + 1.0, 120)))
 
     def test_items_may_be_dictionaries(self):
         items = [{"image": x.expand(1, 5, 2), "label": y, "mask": x, "index": 0} for x, y in self.whole]

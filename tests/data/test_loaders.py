@@ -3,11 +3,11 @@
 import numpy as np
 import pandas as pd
 import pytest
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.data.new_examples import read_new_examples
 from ddjax.data.readers.memory import open_inputs
-from ddjax.experiments import Settings
 from ddjax.experiments.construction import inputs
 
 torch = pytest.importorskip("torch")
@@ -28,7 +28,7 @@ def sort_batch(items):
 
 
 def load(data, **keywords):
-    return inputs.load_device_dataset(Settings(dataset={"train": data, "test": data}, **keywords))
+    return inputs.load_device_dataset(plain_record(dataset={"train": data, "test": data}, **keywords))
 
 
 LOADERS = {
@@ -46,7 +46,7 @@ def test_a_loader_gives_what_it_yields(loader):
     dataset = load(loader)
     np.testing.assert_equal((dataset.x_train, dataset.x_test, open_inputs(loader).readers["train"]().x), (x, x, x))
     assert [int(dataset.classes[label]) for label in dataset.y_train] == y.tolist()
-    assert Settings(dataset=loader).batch_size == len(next(iter(loader))[0])
+    assert plain_record(dataset=loader).batch_size == len(next(iter(loader))[0])
 
 
 def test_a_shuffling_loader_gives_all_examples_but_no_predictions():
@@ -66,10 +66,10 @@ def clients(*sizes):
 
 
 def test_clients_agree_on_a_batch_size():
-    assert [Settings(dataset=clients(*sizes)).batch_size for sizes in ((10, 40), (10, 16))] == [0, 16]
-    assert Settings(dataset=clients(4, 8), batch_size=5).batch_size == 5
+    assert [plain_record(dataset=clients(*sizes)).batch_size for sizes in ((10, 40), (10, 16))] == [0, 16]
+    assert plain_record(dataset=clients(4, 8), batch_size=5).batch_size == 5
     with pytest.raises(ddjax.InputError, match=r"batch sizes from 4 to 8.*set batch_size"):
-        Settings(dataset=clients(4, 8))
+        plain_record(dataset=clients(4, 8))
 
 
 def archive(**arrays):
@@ -95,7 +95,7 @@ CONTAINERS = {
 
 
 def reference_inputs(**keywords):
-    return inputs.load_reference(Settings(**keywords)).x_train
+    return inputs.load_reference(plain_record(**keywords)).x_train
 
 
 @pytest.mark.parametrize("container", CONTAINERS.values(), ids=CONTAINERS)
@@ -123,7 +123,7 @@ def test_texts_are_padded_as_their_owners_pad_them(token, side, named):
         return [{"input_ids": x, "label": y} for x, y in pairs] if named else [*pairs]
 
     data = {"train": [wrap(5), wrap(8)], "test": wrap(6)[3::5]}
-    settings = Settings(dataset=data, models="embedding_bag", reference_dataset=pad(4, token, side))
+    settings = plain_record(dataset=data, models="embedding_bag", reference_dataset=pad(4, token, side))
     dataset, expected = inputs.load_device_dataset(settings), {n: pad(n, token, side, 8) for n in (4, 5, 6, 8)}
     np.testing.assert_equal(
         (dataset.x_train, dataset.x_test), (np.vstack([expected[5], expected[8]]), expected[6][3::5])
@@ -136,7 +136,7 @@ def test_texts_are_padded_as_their_owners_pad_them(token, side, named):
 
 
 def test_tables_of_integers_are_not_padded():
-    settings = Settings(dataset=[(pad(n, 0, "right"), Y[:20]) for n in (5, 8)], models="linear")
+    settings = plain_record(dataset=[(pad(n, 0, "right"), Y[:20]) for n in (5, 8)], models="linear")
     with pytest.raises(ddjax.InputError, match="same shape"):
         inputs.load_device_dataset(settings)
 
@@ -148,7 +148,11 @@ def test_signals_are_no_images():
     def image_net():
         return torch.nn.Sequential(torch.nn.Conv2d(1, 2, (1, 3)), torch.nn.Conv2d(2, 2, (3, 1)))
 
-    assert [inputs.find_signal_model(Settings(models=model)) for model in (net, image_net, "cnn")] == ["net", "", ""]
+    assert [inputs.find_signal_model(plain_record(models=model)) for model in (net, image_net, "cnn")] == [
+        "net",
+        "",
+        "",
+    ]
     signals = {"dataset": (np.zeros((60, 9, 32), "f"), Y), "models": net, "augment": "flip", "devices": 2}
     with pytest.raises(ddjax.InputError, match="augment=flip is for images"):
-        inputs.prepare_inputs(Settings(**signals), ddjax.build_topology("ring", 2), 1)
+        inputs.prepare_inputs(plain_record(**signals), ddjax.build_topology("ring", 2), 1)

@@ -2,10 +2,11 @@
 
 import numpy as np
 import pytest
+from testlib.records import plain_record
 
 import ddjax
-from ddjax.experiments import Settings, build
-from ddjax.settings.resolution import check_settings
+from ddjax.experiments import build
+from ddjax.settings.checks import check_settings
 
 RNG = np.random.default_rng(0)
 LABELS = RNG.integers(3, size=200)
@@ -68,7 +69,7 @@ def test_what_cannot_be_rounded_is_refused(settings, reason):
     ("algorithm", "is_used"), [("distillation", True), ("ds_fl", True), ("feddf", False), ("fedavg", False)]
 )
 def test_only_a_reference_set_on_the_devices_is_rounded(algorithm, is_used):
-    assert ("reference_bits" in check_settings(Settings(algorithm=algorithm, reference_bits=2)).used) == is_used
+    assert ("reference_bits" in check_settings(plain_record(algorithm=algorithm, reference_bits=2)).used) == is_used
 
 
 @pytest.mark.parametrize("bits", [0, 4])

@@ -37,9 +37,9 @@ from ddjax.cli.flags import included_files, parse_command_line
 from ddjax.cli.plots import PlotSettings
 from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
+from ddjax.settings.checks import check_settings
 from ddjax.settings.extensions import include_files
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.resolution import check_settings
 from ddjax.studies.running import plan_study
 from ddjax.studies.settings import study_fields
 

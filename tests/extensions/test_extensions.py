@@ -11,6 +11,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from testlib.commands import FAST, call, one_line, rows, sweep
+from testlib.records import plain_record
 from testlib.small import DEVICES, matrix_of, one_round
 
 import ddjax
@@ -21,7 +22,6 @@ from ddjax.mixing import MIXERS
 from ddjax.networks import as_network, build_topology
 from ddjax.registry import atomic_registration
 from ddjax.settings.extensions import include_files
-from ddjax.settings.resolution import resolve_settings
 from ddjax.testing import check_algorithm, check_mixer
 
 HERE = Path(__file__).parent
@@ -200,9 +200,9 @@ def registered(entry):
 
 
 def test_an_entry_of_a_user_takes_no_setting_from_others():
-    before = resolve_settings(Settings(algorithm="dsgd")).used
+    before = plain_record(algorithm="dsgd").used
     with registered(AlgorithmEntry("hoarder", lambda population: ddjax.local(population), uses=("rounds", "models"))):
-        assert resolve_settings(Settings(algorithm="dsgd")).used == before
+        assert plain_record(algorithm="dsgd").used == before
     assert "hoarder" not in ALGORITHMS
 
 

@@ -15,6 +15,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.cli import plots
 from ddjax.errors import InputError
 from ddjax.experiments import build
+from ddjax.experiments.construction.rules import Sources
 from ddjax.figures import line_figure, run_figures
 from ddjax.figures.figure_style import COLORS
 from ddjax.figures.layouts import graph_layout
@@ -29,8 +30,9 @@ from ddjax.figures.network_figure import (
 )
 from ddjax.networks.graphs import ring, torus
 from ddjax.reports import networks
+from ddjax.settings.record import mark_given
 from ddjax.storage import files, run_folder
-from ddjax.storage.resuming import restore_saved_settings
+from ddjax.storage.resuming import decide_or_resume
 from ddjax.storage.run_folder import RunFolder
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
@@ -109,7 +111,7 @@ def test_a_run_that_is_killed_while_its_tables_are_cut_can_be_resumed(tmp_path, 
     shutil.copy(finished / "config.json", out)
     metrics, devices = out / "metrics.csv", out / "devices.csv"
     whole = {path: (finished / path.name).read_bytes() for path in (metrics, devices)}
-    again = restore_saved_settings(settings("--resume", f"--output_dir={out}"), {"resume", "output_dir"})
+    again = decide_or_resume(Sources(mark_given({"resume": True, "output_dir": str(out)})))
 
     def create(round):
         folder = RunFolder(again)

@@ -16,7 +16,6 @@ from ddjax.mixing import MIXERS
 from ddjax.networks import Links, NetworkRound, as_network, build_graph, build_topology, mixing_matrix
 from ddjax.networks.matrices import Dense
 from ddjax.networks.topology import is_sparse
-from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation import accounting
 from ddjax.types import Traffic
 
@@ -190,9 +189,7 @@ def test_whole_runs_are_equal_in_either_form(name, spec):
 
 @pytest.mark.parametrize(("product", "form"), [("dense", Dense), ("gather", Links)])
 def test_the_flag_picks_the_form(product, form):
-    assert isinstance(
-        factory.build_run_topology(resolve_settings(settings(f"--mixing_product={product}")), None).network, form
-    )
+    assert isinstance(factory.build_run_topology(settings(f"--mixing_product={product}"), None).network, form)
 
 
 def test_bytes_by_link_are_exact():

@@ -16,9 +16,9 @@ from testlib.commands import one_line
 from testlib.made_up_sweep import CURVES, DIVERGED, FAILED, SIZES, accuracy, call, list_panels, make_sweep, summed_up
 
 from ddjax.errors import InputError
-from ddjax.experiments import Settings
 from ddjax.figures import line_figure
 from ddjax.reports import alone, curves, notes, read, tables
+from ddjax.settings.record import Record
 from ddjax.theory.rates import confidence_interval
 from ddjax.version import REVISION
 
@@ -132,7 +132,7 @@ def test_devices_that_do_better_alone_are_counted_by_hand(sweep, metric):
 
 
 def describe_examples(**counts):
-    return json.dumps({"flags": Settings().values(), "revision": REVISION, "data": {"examples": counts}})
+    return json.dumps({"flags": Record().values(), "revision": REVISION, "data": {"examples": counts}})
 
 
 def write_private(folder, metric, scores):

@@ -97,7 +97,7 @@ def test_help_shows_the_setting(capsys, command):
 
 def test_settings_take_the_keyword_and_can_be_unpickled_without_the_file():
     settings = Settings(include=("pull.py",), pull=2.0)
-    assert (settings.pull, settings.hops) == (2.0, 1)
+    assert (settings.pull, settings.hops) == (2.0, None)
     changed = dataclasses.replace(settings, hops=3, rounds=1)
     assert (changed.pull, changed.hops) == (2.0, 3)
     assert len({settings, dataclasses.replace(settings, pull=2.0), dataclasses.replace(settings, pull=1.0)}) == 2

@@ -8,7 +8,6 @@ import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.settings.resolution import resolve_settings
 from ddjax.sweeps import frontier, plan
 
 pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
@@ -33,7 +32,7 @@ def test_every_planned_run_has_the_privacy_or_the_attack(name, value):
     names = [entry.name for entry in ALGORITHMS.entries()]
     said = []
     runs = plan.plan_runs({"algorithm": names, name: value}, {}, plan.SweepSettings(), warn=said.append)
-    without = [run for run in runs if name not in resolve_settings(run.settings).used or not run.values[name]]
+    without = [run for run in runs if name not in run.settings.used or not run.values[name]]
     assert [run.settings.algorithm for run in without] == ["local"] * (value == "flip:0.2")
     named = {name for text in said for name in text.partition(" cannot apply")[0].split(", ")}
     assert named == {*names} - {run.settings.algorithm for run in runs}
@@ -151,7 +150,9 @@ def test_a_run_stands_under_the_value_that_it_ran_with(name, values, heading, wo
 
 
 def test_a_compressor_that_a_mixer_chose_is_named():
-    report = ddjax.report(grid("compressor", ["sign", "uint8"], "choco"))
+    runs = [{"algorithm": "fedavg", "compressor": spec} for spec in ("sign", "uint8")]
+    runs.append({"algorithm": "choco", "compressor": "top_k:0.01", "automatic_settings": "compressor"})
+    report = ddjax.report(results_of(*runs))
     assert cells(report, columns="compressor")["CHOCO-SGD", "Top-1%"] == 30
 
 

@@ -13,7 +13,7 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings
 from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files, expand_flag_files
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.resolution import learns_from_reference
+from ddjax.settings.usage import learns_from_reference
 from ddjax.sweeps.plan import SweepSettings, list_fields
 
 # Flag files of earlier versions, which commands, notes and papers may name.
@@ -145,9 +145,9 @@ def test_another_system_runs_with_the_settings_of_a_published_experiment(capfd, 
     quick = ["--dataset=digits", "--models=linear", "--devices=5", "--rounds=1", "--eval_every=1"]
     quick += ["--checkpoint_every=1", f"--output_dir={tmp_path / 'run'}"]
     assert train.main(["train.py", "--flagfile=defd", "--algorithm=dsgd", *quick]) == 0
-    output, errors = capfd.readouterr()
-    assert "not used:  --activation, --choco_step_size\n" in output
-    assert "average has no error feedback, so the compression of the parameters" in errors
+    output = capfd.readouterr().out
+    assert "not used:  --activation\n" in output
+    assert "--mixing=choco, because" in output
     assert train.main(["train.py", "--resume", "--flagfile=defd", *quick]) == 2
     assert "--algorithm=choco: the run had dsgd; a flag file sets --algorithm\n" in capfd.readouterr().err
     narrowed = cells("--flagfile=niid_adult", "--algorithm=fedavg", "--dataset=digits")

@@ -14,15 +14,15 @@ import jax
 import numpy as np
 import pytest
 from testlib.commands import call, cells, one_line
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, AlgorithmEntry
 from ddjax.algorithms.fedavg import FEDERATED
-from ddjax.api.translation import read_keywords
 from ddjax.experiments import Settings, add_setting, build
 from ddjax.mixing import MIXERS, MixerEntry
 from ddjax.registry import Parameter
-from ddjax.settings import resolution
+from ddjax.settings.checks import check_settings
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 2, "learning_rate": 0.1}
 # On ½ ‖θ − θ*‖², a gradient step of size η multiplies the distance by 1 − η.
@@ -50,12 +50,14 @@ def test_parameters_may_have_the_names_of_settings_that_the_run_does_not_need():
 
 
 def test_settings_keep_a_parameter_apart_from_the_builtin_setting():
-    settings = Settings(algorithm=make_scaled(), temperature=1.0, delta=4)
+    settings = plain_record(algorithm=make_scaled(), temperature=1.0, delta=4)
     for copy in (settings, dataclasses.replace(settings, rounds=1), pickle.loads(pickle.dumps(settings))):
         assert (copy.temperature_, copy.delta_, copy.delta, copy.K) == (1.0, 4, Settings.delta, 3)
         assert [copy.values()[name] for name in ("temperature", "delta", "mixing")] == [1.0, 4.0, 1.0]
-    assert [dataclasses.replace(settings, delta=x).delta_ for x in (0.25, 1e-5)] == [0.25, 1e-5]
-    assert read_keywords(dataclasses.asdict(Settings(algorithm="scaled")), False).take(Settings).temperature_ == 2.0
+    request = Settings(algorithm=make_scaled(), delta=4)
+    copies = [dataclasses.replace(request, delta=x) for x in (0.25, 1e-5)]
+    assert [plain_record(**copy.list_keywords()).delta_ for copy in copies] == [0.25, 1e-5]
+    assert plain_record(**dataclasses.asdict(Settings(algorithm="scaled"))).temperature_ == 2.0
     with pytest.raises(ddjax.InputError, match=r"delta must lie in \(0, 1\]"):
         build(algorithm="fedavg", delta=4)
 
@@ -106,7 +108,7 @@ def test_a_name_that_the_run_needs_too_is_refused_in_that_run_alone(function):
     method = ddjax.method(function)
     with pytest.raises(ddjax.InputError, match=r"mine has a parameter \w+, but this run needs ddjax's setting"):
         build(algorithm=method)
-    assert resolution.check_settings(Settings(algorithm="dsgd", batch_size=5)).settings.batch_size == 5
+    assert check_settings(plain_record(algorithm="dsgd", batch_size=5)).batch_size == 5
 
 
 def test_an_algorithm_and_its_mixer_cannot_give_one_name_two_meanings():
@@ -142,7 +144,7 @@ def test_a_copy_of_an_entry_follows_its_own_function():
     def vary(function):
         return dataclasses.replace(ALGORITHMS["student_distillation"], name="mine", build=function)
 
-    assert Settings(algorithm=vary(partial(ddjax.student_distillation, pull=0.5))).pull == 0.5
+    assert plain_record(algorithm=vary(partial(ddjax.student_distillation, pull=0.5))).pull == 0.5
     assert not vary(lambda population, mixer, **options: ddjax.student_distillation(population, mixer)).declared
 
 
@@ -206,13 +208,13 @@ def test_tracing_a_method_does_not_start_jax():
     program = """
 import jax, ddjax
 from ddjax.experiments import Settings
-from ddjax.settings.resolution import resolve_settings
+from ddjax.settings.record import Record
 
 @ddjax.method
 def mine(s, net, step_size):
     return {"x": net.cond(net.coin(0.5), lambda: net.mix(s.x), lambda: s.x - step_size * net.grad(s.x))}
 
-used = resolve_settings(Settings(algorithm=mine)).used
+used = Record(**Settings(algorithm=mine).values()).used
 jax.config.update("jax_num_cpu_devices", 3)
 print("topology" in used, "compressor" in used, jax.device_count())
 """

@@ -11,6 +11,7 @@ import pytest
 import scipy.stats
 from test_testing import VALUES, algorithm
 from testlib.loops import Drawn, dsgd_round, joined, logits, softmax, step_on
+from testlib.records import plain_record
 from testlib.samples import sample
 from testlib.small import DEVICES, close, jit, make_distillation, make_learners, matrix_of, normalized, small_problem
 
@@ -25,7 +26,6 @@ from ddjax.mixing.server import make_server_receiver
 from ddjax.models import MODELS, ModelEntry
 from ddjax.networks import Faulty, as_network, build_topology, check_network
 from ddjax.networks.faults import draw_rates
-from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation.accounting import count_bytes
 from ddjax.simulation.faults import with_faults
 from ddjax.types import Algorithm, Info, Traffic
@@ -214,8 +214,8 @@ def test_participation_draws_the_devices_of_fedavg():
     population, ring = make_learners(batch_size=0), as_network(build_topology("ring", DEVICES).network)
     server = run(ddjax.fedavg(population, fraction=0.5), on(ring))[0][-1]
     close(run(ddjax.fedavg(population), on(Faulty(ring, participation=0.5)))[0][-1], server)
-    resolved = resolve_settings(Settings(algorithm="fedavg", participation=0.3)).settings
-    assert (resolved.sampled_fraction, resolved.participation) == (0.3, 1)
+    settings = plain_record(algorithm="fedavg", participation=0.3)
+    assert (settings.sampled_fraction, settings.participation) == (0.3, 1)
 
 
 # What mixing keeps.

@@ -24,7 +24,7 @@ from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments.construction import sparse as choice
 from ddjax.models import sparse
 from ddjax.reports import study_page as page
-from ddjax.settings.resolution import learns_from_reference
+from ddjax.settings.usage import learns_from_reference
 from ddjax.studies.settings import measurable_algorithms
 from ddjax.theory.rates import fit_slope
 

@@ -18,10 +18,10 @@ import pytest
 from testlib.commands import cells as planned
 from testlib.commands import one_line, posix_only
 from testlib.commands import sweep as call
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.settings.settings import Settings
 from ddjax.storage import records
 from ddjax.sweeps import cluster, pool, worker
 from ddjax.sweeps.cells import failed_outcome
@@ -150,7 +150,7 @@ def test_a_scheduler_that_is_gone_is_said():
 
 def test_a_worker_says_what_it_has_and_what_it_lacks(tmp_path):
     versions, include = records.package_versions(), tmp_path / "empty.py"
-    worker.start_worker(Settings(host_devices=1))
+    worker.start_worker(plain_record(host_devices=1))
     greeting = worker.describe_worker("here", planned(*TINY), versions)
     assert greeting.accelerators == [f"here {jax.local_devices()[0].id}"]
     assert greeting.environment == records.describe_environment()

@@ -23,7 +23,6 @@ import ddjax
 from ddjax.experiments import build
 from ddjax.experiments.construction import experiment
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.resolution import resolve_settings
 from ddjax.settings.settings import Settings
 from ddjax.storage import files as files_module
 from ddjax.storage.files import unescape_formula
@@ -94,14 +93,14 @@ def test_every_flag_that_a_sweep_drops_changes_nothing():
         ["--algorithm=co_regularization"],
     ):
         plain = settings_of(*TINY, *flags)
-        spared = {name: value for name, value in other.items() if name not in resolve_settings(plain).used}
+        spared = {name: value for name, value in other.items() if name not in plain.used}
         changed = dataclasses.replace(plain, **spared)
         assert spared
         # `build` refuses some of these, because they have no effect.
         a, b = (
             final(
-                experiment._build_resolved(
-                    settings, resolve_settings(settings), None, None, lambda phase: None, experiment.TuningOptions()
+                experiment._build_checked(
+                    settings, None, None, lambda phase: None, experiment.TuningOptions()
                 ).simulation
             )
             for settings in (plain, changed)

@@ -12,7 +12,9 @@ from ddjax.cli import sweep as sweeps
 from ddjax.cli import train
 from ddjax.cli.flags import parse_command_line
 from ddjax.experiments import Settings
+from ddjax.experiments.construction.rules import imply_again
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.record import Record
 from ddjax.sweeps.course import plan_from_command_line
 from ddjax.sweeps.plan import SweepSettings, list_fields
 
@@ -62,7 +64,8 @@ def files(folder):
 
 def settings(*flags):
     """The settings that flags of train.py stand for."""
-    return parse_command_line(setting_fields(Settings), ["", *flags]).take(Settings)
+    request = parse_command_line(setting_fields(Settings), ["", *flags])
+    return imply_again(Record().update(request.list_decisions()))
 
 
 def sweep(*flags):

@@ -15,7 +15,7 @@ def reuse_programs(patch):
     earlier = collections.deque(maxlen=_KEPT)
 
     def find_or_build(blueprint, problem, mesh, values, timing, inspects):
-        if inspects or _needs_own_programs(blueprint._resolved.settings):
+        if inspects or _needs_own_programs(blueprint._settings):
             return build(blueprint, problem, mesh, values, timing, inspects=inspects)
         for like in [*earlier]:
             if open_core(like).source.serves(blueprint) and like.fits(problem) and like.takes(values):

@@ -10,7 +10,7 @@ import numpy as np
 from flax import nnx
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments import Settings
+from testlib.records import plain_record
 
 _FOLDER = tempfile.TemporaryDirectory()
 FILES = Path(_FOLDER.name)
@@ -38,7 +38,7 @@ class Small(nnx.Module):
         return self.lora_B(self.norm(self.lora_A(x.reshape(len(x), -1))))
 
 
-SMALL_MODEL = Settings(models=Small).models
+SMALL_MODEL = plain_record(models=Small).models
 BASE = {"dataset": str(FILES / "images.npz"), "devices": 4, "models": "linear", "rounds": 4, "eval_every": 4}
 BASE |= {"examples_per_device": 24, "reference_size": 16, "learning_rate": 0.125}
 # What an algorithm needs in order to run at all, or to differ from a simpler one.

@@ -18,9 +18,10 @@ from ddjax import InputError
 from ddjax.algorithms import ALGORITHMS
 from ddjax.experiments import Settings, build
 from ddjax.models import by_name
+from ddjax.settings.checks import check_settings
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.parameters import list_shipped_fields
-from ddjax.settings.resolution import check_settings
+from testlib.records import plain_record
 from testlib.refusals import check_refusal
 from testlib.tiny_runs import FILES, SMALL_MODEL, base_settings, draw_images
 
@@ -96,6 +97,7 @@ VARIATIONS = {
     "compressor": ("uint8", {}),
     "parameter_compressor": ("uint8", {"parameters_every": 1}),
     "choco_step_size": (0.25, {"mixing": "choco"}),
+    "parameter_choco_step_size": (0.25, {"parameter_mixing": "choco", "parameters_every": 1}),
     "head": ("norm", {"models": SMALL_MODEL}),
     "client_selection": ("examples", {"participation": 0.5}),
     "server_optimizer": ("adam", {}),
@@ -112,7 +114,7 @@ VARIATIONS = {
     "optimizer": ("momentum", {}),
     "learning_rate_schedule": ("cosine", {}),
     "augment": ("flip", {}),
-    "loss_function": (Settings(loss=_double_cross_entropy).loss_function, {}),
+    "loss_function": (plain_record(loss=_double_cross_entropy).loss_function, {}),
     "frozen": ("bias", {}),
     "personal_steps": (2, {"private_test": 0.25}),
     "audit": (True, {"private_test": 0.25}),
@@ -169,7 +171,11 @@ def _guess_value(field, present):
 def vary(algorithm, name, **context):
     """Return the keywords of two runs that differ only in the setting `name`."""
     value, beside = VARIATIONS.get(name, (None, {}))
-    applicable = {*ALGORITHMS[algorithm].names, *check_settings(Settings(**base_settings(algorithm))).used, "epsilon"}
+    applicable = {
+        *ALGORITHMS[algorithm].names,
+        *check_settings(plain_record(**base_settings(algorithm))).used,
+        "epsilon",
+    }
     beside = {key: value for key, value in beside.items() if key in applicable or FIELDS[key].section == "Data"}
     first = base_settings(algorithm, **beside | context)
     if name == "weights":
@@ -215,7 +221,7 @@ def _write_tfds():
 def is_used(keywords, name):
     """Return whether a run accepts its settings, and does not list `name` as not used."""
     try:
-        return name in check_settings(Settings(**keywords)).used
+        return name in check_settings(plain_record(**keywords)).used
     except InputError as error:
         check_refusal(keywords["algorithm"], error)
         return False

@@ -9,9 +9,16 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.methods.operations import Operations
-from ddjax.algorithms.registry import ALGORITHMS
+from ddjax.algorithms.registry import ALGORITHMS, MethodSize, Preference
+from ddjax.learning.draws import count_from_fraction
 from ddjax.mixing.compression import COMPRESSORS
 from ddjax.registry import Parameter
+
+_UNBIASED = "unbiased_random_k:0.1"
+
+
+def _require_unbiased(net: Operations) -> float:
+    return net.omega  # it refuses a biased compressor
 
 
 def _register(
@@ -22,11 +29,12 @@ def _register(
     contracts: bool = False,
     warnings: tuple[Callable[[Any], str], ...] = (),
     parameters: Mapping[str, Parameter] | None = None,
+    formulas: Mapping[str, Preference] | None = None,
     **defaults: Any,
 ) -> Callable:
     def decorate(function: Callable) -> Callable:
         options: Any = {"operations": operations.split(), "contracts": contracts, "title": title, "defaults": defaults}
-        options |= {"warnings": warnings, "parameters": parameters or {}}
+        options |= {"warnings": warnings, "parameters": parameters or {}, "formulas": formulas or {}}
         ALGORITHMS.add(make_method_entry(function, state, fixed_graph, **options))
         return function
 
@@ -73,13 +81,19 @@ def ef21(s: Any, net: Operations, step_size: float) -> dict:
     return {"x": x, "g": s.g + active[:, None] * change, "mean": s.mean + net.upload(change, mask=active, fill=0)}
 
 
-@_register("DIANA", "compress prox", "h", compressor="unbiased_random_k:0.1")
+_DIANA_STEP = Preference(lambda settings, size: 1 / (1 + size.variance), "the paper takes 1 / (1 + ω)")
+
+
+@_register("DIANA", "compress prox", "h", formulas={"memory_step_size": _DIANA_STEP}, compressor=_UNBIASED)
 def diana(s: Any, net: Operations, step_size: float, memory_step_size: float) -> dict:
     """DIANA (Mishchenko, Gorbunov, Takáč, Richtárik 2019, algorithm 1) without momentum, for unbiased compressors."""
-    alpha = jnp.where(memory_step_size > 0, memory_step_size, 1 / (1 + net.omega))
+    _require_unbiased(net)
     change = net.compress(net.grad(s.x) - s.h)
     estimate = s.h.mean(0) + net.upload(change)  # the server knows the mean of h from the earlier uploads
-    return {"x": net.broadcast(net.prox(s.x[0] - step_size * estimate, step_size)), "h": s.h + alpha * change}
+    return {
+        "x": net.broadcast(net.prox(s.x[0] - step_size * estimate, step_size)),
+        "h": s.h + memory_step_size * change,
+    }
 
 
 def _start_marina(x: jax.Array, net: Operations) -> dict:
@@ -88,7 +102,16 @@ def _start_marina(x: jax.Array, net: Operations) -> dict:
     return {"g": 0 * x[0], "last_gradient": 0 * x, "has_last_gradient": jnp.zeros(len(x), bool)}
 
 
-@_register("MARINA", "compress participants", _start_marina, compressor="unbiased_random_k:0.1")
+def _choose_marina_probability(settings: Any, size: MethodSize) -> float:
+    participating = count_from_fraction(settings.participation, settings.devices) / settings.devices
+    balances_examples = settings.batch_size / (size.examples + settings.batch_size) if settings.batch_size else 1.0
+    return min(participating / (1 + size.variance), balances_examples)
+
+
+_MARINA_COIN = {"coin_probability": Preference(_choose_marina_probability, "it balances the costs of the two steps")}
+
+
+@_register("MARINA", "compress participants", _start_marina, formulas=_MARINA_COIN, compressor=_UNBIASED)
 def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """MARINA (Gorbunov, Burlachenko, Li, Richtárik, ICML 2021), for unbiased compressors.
 
@@ -98,11 +121,9 @@ def marina(s: Any, net: Operations, step_size: float, coin_probability: float) -
 
     By default, the probability of full gradients is `r/N / (1 + ω)`, and at most `b/(m + b)` for the mean `m`.
     """
-    active, b = net.participants, net.batch_size
-    balances_bits = active.sum() / len(active) / (1 + net.omega)
-    balances_examples = b / (net.num_examples.mean() + b) if b else 1
-    default = jnp.minimum(balances_bits, balances_examples)
-    coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
+    _require_unbiased(net)
+    active = net.participants
+    coin = net.coin(coin_probability)
     if net.deterministic:
         return _step_marina_with_full_batches(s, net, step_size, coin)
     x = s.x - step_size * net.broadcast(s.g)
@@ -133,9 +154,7 @@ def _start_beer(x: jax.Array, net: Operations) -> dict:
     return dict.fromkeys(("v", "last"), net.full_grad(x)) | dict.fromkeys(("h", "g", "h_gap", "g_gap"), 0 * x)
 
 
-@_register(
-    "BEER", "compress mix", _start_beer, fixed_graph=True, contracts=True, compressor="top_k:0.1", choco_step_size=0.2
-)
+@_register("BEER", "compress mix", _start_beer, fixed_graph=True, contracts=True, compressor="top_k:0.1")
 def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> dict:
     """BEER (Zhao, Li, Li, Richtárik, Chi, NeurIPS 2022, algorithm 1): gradient tracking with compressed differences.
 
@@ -152,7 +171,7 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
 
 
 def _warn_of_biased_lead(run: Any) -> str:
-    spec = run.resolved.settings.compressor
+    spec = run.settings.compressor
     if not COMPRESSORS.parse(spec).build().shrinks:
         return ""
     return f"lead needs an unbiased compressor, and usually diverges with {spec}; use bits:4, or --algorithm=beer"
@@ -165,7 +184,6 @@ def _warn_of_biased_lead(run: Any) -> str:
     fixed_graph=True,
     warnings=(_warn_of_biased_lead,),
     compressor="bits:4",
-    choco_step_size=1.0,
     memory_step_size=0.5,
 )
 def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memory_step_size: float) -> dict:
@@ -183,7 +201,14 @@ def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memo
     return {"x": local - step_size * d, "d": d, **copies}
 
 
-@_register("L-SVRG", "prox", lambda x, net: {"w": x, "full": net.full_grad(x)})
+def _choose_svrg_probability(settings: Any, size: MethodSize) -> float:
+    return min(settings.batch_size / size.examples, 1.0) or 1.0
+
+
+_SVRG_COIN = {"coin_probability": Preference(_choose_svrg_probability, "it gives one full gradient per epoch")}
+
+
+@_register("L-SVRG", "prox", lambda x, net: {"w": x, "full": net.full_grad(x)}, formulas=_SVRG_COIN)
 def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -> dict:
     """Loopless SVRG (Kovalev, Horváth, Richtárik, ALT 2020), with a server that averages the devices' estimates.
 
@@ -191,8 +216,7 @@ def l_svrg(s: Any, net: Operations, step_size: float, coin_probability: float) -
     """
     new, old = net.grad(s.x, s.w)
     x = net.prox(s.x - step_size * net.average(new - old + s.full), step_size)
-    default = jnp.minimum(net.batch_size / net.num_examples.mean(), 1) if net.batch_size else 1
-    coin = net.coin(jnp.where(coin_probability > 0, coin_probability, default))
+    coin = net.coin(coin_probability)
     w, full = net.cond(coin, lambda: (s.x, net.full_grad(s.x)), lambda: (s.w, s.full))
     return {"x": x, "w": w, "full": full}
 

@@ -159,7 +159,8 @@ def _trace_operations(
 
 
 def _warn_of_idle_graph(run: Any) -> str:
-    has_given_graph = any(getattr(run.settings, key) != getattr(type(run.settings), key) for key in ON_GRAPH)
-    if "topology" in run.resolved.used and has_given_graph and not run.simulation.message_bytes.peer:
+    settings = run.settings.without_implied()
+    has_given_graph = any(getattr(settings, key) != getattr(type(settings), key) for key in ON_GRAPH)
+    if "topology" in run.settings.used and has_given_graph and not run.simulation.message_bytes.peer:
         return f"{run.settings.algorithm} does not call net.mix, so the graph has no effect"
     return ""

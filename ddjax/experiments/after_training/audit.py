@@ -19,7 +19,7 @@ from ddjax.learning.proxy import get_proxies, proxy_population
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.reference_phase import distill_on_reference, soft_cross_entropy
 from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.simulation import Evaluation, Simulation
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.theory.membership import Audit, evaluate_attack, largest_epsilon
@@ -29,9 +29,7 @@ _PASSES, _BATCH = 20, 32  # epochs on the reference set and batch size of the st
 _ADAM = optax.adam(1e-3)
 
 
-def run_membership_audit(
-    resolved: ResolvedSettings, simulation: Simulation, population: Population, state: PyTree
-) -> Audit:
+def run_membership_audit(settings: Record, simulation: Simulation, population: Population, state: PyTree) -> Audit:
     """Run a membership-inference attack as an attacker who sees all messages of the devices.
 
     The attacker knows each device's soft decisions on the reference set, and distills them into a student, a freshly
@@ -53,7 +51,7 @@ def run_membership_audit(
     For classification with DP-SGD, the result's lower bound on `ε` comes from `canary_epsilon_bound`.
 
     Args:
-      resolved: settings of the run.
+      settings: settings of the run.
       simulation: simulation of the run.
       population: devices of the run.
       state: state after the last round; it does not change.
@@ -61,12 +59,11 @@ def run_membership_audit(
     Raises:
       DivergedError: a device diverges in the additional training rounds that the audit runs.
     """
-    entry, settings, _ = resolved
     problem = simulation.problem
     every = settings.parameters_every
     rounds = int(state.round)
     exchanges = 0 < every <= rounds
-    open_models = exchanges or entry.offers != "soft_decisions"
+    open_models = exchanges or settings.entry.offers != "soft_decisions"
     mixed = every == 1 or (open_models and not exchanges)  # whether `state` has models that were just mixed
     if exchanges:  # continue up to the round before the next exchange of parameters
         copy = jax.tree.map(jnp.copy, state)
@@ -85,7 +82,7 @@ def run_membership_audit(
         devices = _devices_at_round_start(population, state)
         sender_models = get_proxies(devices)
         targets = senders.predict(sender_models, reference)
-        if "labels" in entry.traits:
+        if "labels" in settings.entry.traits:
             targets = jax.nn.one_hot(targets.argmax(-1), targets.shape[-1])
         start = students.init(key)
         models, _ = distill_on_reference(
@@ -197,12 +194,12 @@ def _describe_audit_power(run: Experiment) -> Iterator[str]:
     yield f"audit      the lower bound on ε can reach at most {limit:.2g}{weak}; {again}"
 
 
-def _unsupported_reasons(resolved: ResolvedSettings) -> Iterator[str]:
-    if "personal" in resolved.entry.traits:
-        yield f"does not work with {resolved.settings.algorithm}, because models stay on their devices"
-    if resolved.settings.task == NEXT_TOKEN:
+def _unsupported_reasons(settings: Record) -> Iterator[str]:
+    if "personal" in settings.entry.traits:
+        yield f"does not work with {settings.algorithm}, because models stay on their devices"
+    if settings.task == NEXT_TOKEN:
         yield "does not work with --task=next_token"
-    if not resolved.settings.private_test:
+    if not settings.private_test:
         yield "needs held-out examples as non-members, but there are none; set --private_test=0.2"
 
 
@@ -217,7 +214,7 @@ _ADVANTAGE = Measure(
 
 
 def _measure_audit(run: Experiment, state: PyTree, last: Evaluation) -> Audit:
-    return run_membership_audit(run.resolved, run.simulation, run.population, state)
+    return run_membership_audit(run.settings, run.simulation, run.population, state)
 
 
 def _result_columns(metric: str, result: Audit | None) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.learning import CLASSIFICATION, Population
 from ddjax.learning.reference_phase import map_devices
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.simulation import Simulation
 from ddjax.theory.membership import evaluate_attack
 from ddjax.types import Device, Learner, Problem
@@ -16,7 +16,7 @@ _MAX_PER_DEVICE, _MAX_TOTAL = 256, 16_384  # canaries per device and in total; m
 _ITERATIONS, _RIDGE = 50, 1e-2  # conjugate-gradient iterations and penalty of the attacker's ridge regression
 
 
-def canary_epsilon_bound(settings: Settings, simulation: Simulation, population: Population) -> float:
+def canary_epsilon_bound(settings: Record, simulation: Simulation, population: Population) -> float:
     """Compute a lower bound on the `ε` of the devices' DP-SGD steps from canaries, with 95 % confidence.
 
     All devices are retrained from initialization without communication, with the run's number of rounds, noise and

@@ -18,7 +18,7 @@ from ddjax.learning import CLASSIFICATION, Population, draw_without_replacement,
 from ddjax.learning.proxy import get_proxies, proxy_population
 from ddjax.learning.reference_phase import map_devices, soft_cross_entropy
 from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.simulation import Evaluation, Simulation
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.simulation.metrics import score_local_test_sets
@@ -30,7 +30,7 @@ Mean = Callable[[jax.Array], jax.Array]
 
 
 def score_new_devices(
-    resolved: ResolvedSettings,
+    settings: Record,
     simulation: Simulation,
     population: Population,
     state: Any,
@@ -52,17 +52,17 @@ def score_new_devices(
     - `nothing`: an untrained model with its initial parameters.
 
     Args:
-      resolved: settings of the run.
+      settings: settings of the run.
       simulation: simulation of the run.
       population: devices of the run.
       state: state after the last round.
       steps: total number of optimizer steps of all devices.
       facts: metadata of the data, which name the encoders.
     """
-    entry, settings, _ = resolved
+    entry = settings.entry
     count = count_new_devices(settings.new_devices, settings.devices)
     hosts = np.sort(np.random.default_rng([settings.seed, 1]).choice(settings.devices, count, replace=False))
-    newcomers = _build_new_devices(resolved, simulation, population, hosts, facts)
+    newcomers = _build_new_devices(settings, simulation, population, hosts, facts)
 
     def score(state: Any, problem: Problem, seed: jax.Array, hosts: jax.Array, steps: jax.Array) -> jax.Array:
         run = jax.random.key(seed)
@@ -100,15 +100,15 @@ def score_new_devices(
 
 
 def _build_new_devices(
-    resolved: ResolvedSettings, simulation: Simulation, population: Population, hosts: np.ndarray, facts: Any
+    settings: Record, simulation: Simulation, population: Population, hosts: np.ndarray, facts: Any
 ) -> Population:
     """Build the new devices; each is attached to an existing device in `hosts`, and gets its architecture."""
-    groups = device_groups(resolved.settings, facts)
+    groups = device_groups(settings, facts)
     problem = simulation.problem
     numbers = np.repeat(np.arange(len(groups)), [group.size for group in groups])[hosts]
     sizes = np.bincount(numbers, minlength=len(groups)).tolist()
     joined = [group._replace(size=size) for group, size in zip(groups, sizes, strict=True) if size]
-    plain = resolved._replace(settings=dataclasses.replace(resolved.settings, proxy=""))
+    plain = dataclasses.replace(settings, proxy="")
     outputs = population.outputs_count(problem)
     return factory.build_population(plain, problem, outputs, joined, simulation.hyperparameters)
 
@@ -163,7 +163,7 @@ def _distill_new_devices(
 
 
 def _measure_new_devices(run: Experiment, state: Any, last: Evaluation) -> float:
-    return score_new_devices(run.resolved, run.simulation, run.population, state, last.steps, run.facts)
+    return score_new_devices(run.settings, run.simulation, run.population, state, last.steps, run.facts)
 
 
 def _report_labels(name: str) -> tuple[str, str, str]:
@@ -173,13 +173,13 @@ def _report_labels(name: str) -> tuple[str, str, str]:
     return "new devices", f"new devices' {name}", caption
 
 
-def _unsupported_reasons(resolved: ResolvedSettings) -> Iterator[str]:
-    if not resolved.entry.offers:
+def _unsupported_reasons(settings: Record) -> Iterator[str]:
+    if not settings.entry.offers:
         yield (
-            f"has no model for a new device in {resolved.settings.algorithm}, whose devices share neither whole models "
+            f"has no model for a new device in {settings.algorithm}, whose devices share neither whole models "
             "nor soft decisions on a reference set"
         )
-    if "reference_known" in resolved.used and resolved.settings.reference_known < 1:
+    if "reference_known" in settings.used and settings.reference_known < 1:
         yield "needs devices that know the whole reference set; set --reference_known=1"
 
 

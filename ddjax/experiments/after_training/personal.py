@@ -9,7 +9,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning import TASKS
 from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.simulation import Evaluation
 from ddjax.simulation.personal import check_has_models, evaluate_personalized
 from ddjax.simulation.summaries import drop_nan, format_score, score_statistics
@@ -30,9 +30,9 @@ def _report_labels(name: str) -> tuple[str, str, str]:
     return "after fine-tuning", f"{name} after fine-tuning", caption
 
 
-def _unsupported_reasons(resolved: ResolvedSettings) -> Iterator[str]:
-    if "personal_steps" not in resolved.used:
-        yield f"is only for algorithms in which each device takes optimizer steps, unlike {resolved.settings.algorithm}"
+def _unsupported_reasons(settings: Record) -> Iterator[str]:
+    if "personal_steps" not in settings.used:
+        yield f"is only for algorithms in which each device takes optimizer steps, unlike {settings.algorithm}"
 
 
 def _check_experiment(run: Experiment) -> None:

@@ -9,12 +9,12 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Customization
 from ddjax.learning.dataflow import only_compares_inputs
 from ddjax.models.build import Constructor
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.types import Problem
 
 
 def check_models(
-    settings: Settings, problem: Problem, facts: Any, custom: Customization, models: Sequence[Constructor]
+    settings: Record, problem: Problem, facts: Any, custom: Customization, models: Sequence[Constructor]
 ) -> Customization:
     """Return `custom` with `has_full_batches` set if a model needs minibatches without padding, and gets them.
 
@@ -32,7 +32,7 @@ def check_models(
     return custom._replace(has_full_batches=pools_padding and not _has_padding(settings, problem))
 
 
-def _has_padding(settings: Settings, problem: Problem) -> bool:
+def _has_padding(settings: Record, problem: Problem) -> bool:
     """Return whether some private minibatch of the run may be padded."""
     counts = np.asarray(problem.private_counts)
     if not settings.batch_size:

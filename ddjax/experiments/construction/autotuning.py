@@ -33,7 +33,7 @@ from ddjax.learning.population import find_training_chunk
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
 from ddjax.networks import Cycle, Dense, Faulty, Links
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.settings.settings import select_fields
 from ddjax.simulation import Simulation
 from ddjax.text.phrases import format_count
@@ -89,7 +89,7 @@ class _Experiment(Protocol):
     @property
     def population(self) -> Population: ...
     @property
-    def resolved(self) -> ResolvedSettings: ...
+    def resolved(self) -> Record: ...
 
 
 E = TypeVar("E", bound=_Experiment)
@@ -111,8 +111,8 @@ def autotune(default: E, rebuild: Callable[[Strategies], E], options: TuningOpti
     Raises:
       InputError: the experiment does not fit into memory with the default strategies.
     """
-    _, settings, used = default.resolved
-    names = [name for name in STRATEGIES if name in used and not getattr(settings, name)]
+    settings = default.settings
+    names = [name for name in STRATEGIES if name in settings.used and not getattr(settings, name)]
     if settings.resume:  # a checkpoint counts messages by link or in a matrix, as the mixing strategy stores the graph
         names = [name for name in names if name != "mixing_product"]
 
@@ -162,7 +162,7 @@ class _Search(Generic[E]):
         self._tried: list[Strategies] = []
         self._mesh = default.simulation.mesh
         self._programs = {_identify_program(default)}
-        self._state = default.simulation.init(jax.random.key(default.resolved.settings.seed))
+        self._state = default.simulation.init(jax.random.key(default.settings.seed))
         self._copy = jax.jit(lambda state: jax.tree.map(jnp.copy, state), out_shardings=default.simulation.layout)
         self._prepare(default)
         self._rounds = 1
@@ -178,7 +178,7 @@ class _Search(Generic[E]):
     def _time(self, experiment: E, rounds: int) -> float:
         """Run the experiment's first `rounds` rounds, and return the seconds that the slowest process takes."""
         simulation = experiment.simulation
-        key = jax.random.key(experiment.resolved.settings.seed)
+        key = jax.random.key(experiment.settings.seed)
         state, totals = jax.block_until_ready((self._copy(self._state), simulation.zeros()))
         start = time.perf_counter()
         jax.block_until_ready(simulation.advance(key, state, totals, rounds))
@@ -270,7 +270,9 @@ class _Search(Generic[E]):
 
 def _try_strategies(search: _Search) -> None:
     """Time plausible alternatives to the default strategies, beginning with the settings that matter most."""
-    simulation, (_, settings, used) = search.best.simulation, search.best.resolved
+    simulation = search.best.simulation
+    settings = search.best.settings
+    used = settings.used
     convolutional = any(MODELS[group.model].convolutional for group in device_groups(settings))
     devices = math.ceil(max(group.size for group in search.best.population.groups) / simulation.mesh.size)
     if convolutional and sharding.mesh_platform(simulation.mesh) != "cpu":
@@ -321,7 +323,7 @@ def _offers_cuda_graph(simulation: Simulation) -> bool:
 
 def _identify_program(experiment: _Experiment) -> str:
     """Return a hash of a round's operations and array shapes; hyperparameters and data values do not affect it."""
-    simulation, settings = experiment.simulation, experiment.resolved.settings
+    simulation, settings = experiment.simulation, experiment.settings
     outline = [*outline_program(open_program(simulation.traced))]
     shapes = [(leaf.shape, str(leaf.dtype)) for leaf in jax.tree.leaves(simulation.shapes.state)]
     work = outline, shapes, settings.topology, settings.precision, settings.cuda_graph

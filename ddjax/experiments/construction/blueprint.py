@@ -6,8 +6,7 @@ from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.learning import Population
 from ddjax.registry import bound_objects
-from ddjax.settings.resolution import ResolvedSettings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.types import Algorithm, Problem
 
 
@@ -18,7 +17,7 @@ class Blueprint:
     it agrees in the recorded settings, whatever their roles are.
 
     Args:
-      resolved: settings of the run.
+      settings: settings of the run.
       shapes: shapes of the problem, so that the blueprint does not keep the data in memory.
       outputs: number of outputs of each model.
       groups: groups of devices.
@@ -28,44 +27,45 @@ class Blueprint:
 
     def __init__(
         self,
-        resolved: ResolvedSettings,
+        settings: Record,
         shapes: Problem,
         outputs: int,
         groups: list[DeviceGroup],
         black: float,
         context: Any,
     ):
-        self._resolved = resolved
-        self._recorder = _Recorder(resolved)
+        self._settings = settings
+        self._recorder: Any = _Recorder(settings)
         self._arguments = shapes, outputs, groups
         self._black = black
-        self._given = (resolved.entry, outputs, groups, black, context)
-        recorder: Any = self._recorder
-        self._recorded = ResolvedSettings(resolved.entry, recorder, recorder)
+        self._given = (settings.entry, outputs, groups, black, context)
 
     def __call__(self, values: factory.Hyperparameters) -> Algorithm:
         """Build the algorithm with these hyperparameters, which may be traced."""
-        return factory.build_algorithm(self._recorded, *self._arguments, values, self._black)
+        return factory.build_algorithm(self._recorder, *self._arguments, values, self._black)
 
     def build_population(self, values: factory.Hyperparameters) -> Population:
         """Build the devices with these hyperparameters, without attacks."""
-        return factory.build_population(self._recorded, *self._arguments, values, black=self._black)
+        return factory.build_population(self._recorder, *self._arguments, values, black=self._black)
 
     def serves(self, blueprint: "Blueprint") -> bool:
         """Return whether `blueprint` would build the algorithm that this blueprint has built, given the same shapes."""
-        (_, settings, used), (_, other_settings, other_used) = self._resolved, blueprint._resolved
+        settings = self._settings
+        other_settings = blueprint._settings
         return (
             self._given == blueprint._given
-            and all((name in used) == (name in other_used) for name in [*self._recorder._tested])
+            and all((name in settings.used) == (name in other_settings.used) for name in [*self._recorder._tested])
             and all(_identify(settings, name) == _identify(other_settings, name) for name in [*self._recorder._read])
         )
 
 
 class _Recorder:
-    """Stand-in for both `ResolvedSettings.settings` and `ResolvedSettings.used`, which notes the names asked for."""
+    """Stand-in for a `Record` and for its set `used`, which notes the names that are asked for."""
 
-    def __init__(self, resolved: ResolvedSettings):
-        self._resolved = resolved
+    def __init__(self, settings: Record):
+        self.entry = settings.entry
+        self.used = self
+        self._settings = settings
         self._read = set[str]()
         self._tested = set[str]()
 
@@ -73,14 +73,14 @@ class _Recorder:
         if name.startswith("_"):
             raise AttributeError(name)
         self._read.add(name)
-        return getattr(self._resolved.settings, name)
+        return getattr(self._settings, name)
 
     def __contains__(self, name: str) -> bool:
         self._tested.add(name)
-        return name in self._resolved.used
+        return name in self._settings.used
 
 
-def _identify(settings: Settings, name: str) -> tuple:
+def _identify(settings: Record, name: str) -> tuple:
     """Return the value of a setting, and what tells apart users' components of the same name."""
     value = getattr(settings, name, None)  # a run lacks the parameters of the components that it does not use
     return value, [

@@ -11,7 +11,7 @@ from ddjax.errors import InputError
 from ddjax.learning import CLASSIFICATION, draw_without_replacement, infer_task
 from ddjax.mixing.byzantine import ATTACKS, Attack, adapt_to_soft_decisions, with_byzantine
 from ddjax.mixing.server import make_server_receiver
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.types import Mixer, Problem
 
 
@@ -93,7 +93,7 @@ class ThreatModel(NamedTuple):
 ALL_HONEST = ThreatModel()
 
 
-def count_byzantine_devices(settings: Settings) -> int:
+def count_byzantine_devices(settings: Record) -> int:
     """Convert the Byzantine fraction to a number of devices.
 
     Raises:
@@ -108,7 +108,7 @@ def count_byzantine_devices(settings: Settings) -> int:
     return count
 
 
-def draw_byzantine_devices(settings: Settings, seed: Any) -> ThreatModel:
+def draw_byzantine_devices(settings: Record, seed: Any) -> ThreatModel:
     """Choose the Byzantine devices at random.
 
     For a given seed, the devices chosen at a smaller Byzantine fraction are also chosen at every larger fraction.

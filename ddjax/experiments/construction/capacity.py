@@ -17,7 +17,7 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import factory, inputs
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.networks import Topology
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.simulation import Simulation, memory
 from ddjax.text.units import format_bytes
 from ddjax.types import Problem
@@ -97,42 +97,41 @@ def _planned_temporaries(simulation: Simulation, program: str) -> int:
     return per_shard * len(_group_by_memory(simulation)[0])
 
 
-def check_memory_before_loading(resolved: ResolvedSettings, topology: Topology, groups: list[DeviceGroup]) -> None:
+def check_memory_before_loading(settings: Record, topology: Topology, groups: list[DeviceGroup]) -> None:
     """Reject a run that does not fit into host memory, before its dataset is generated.
 
     Only large synthetic datasets are checked, unless each of several processes generates a part. Host memory must hold
     both the dataset and the devices' copy of it. On a CPU, it must later hold the problem and the algorithm's state.
 
     Args:
-      resolved: settings of the run.
+      settings: settings of the run.
       topology: communication topology.
       groups: groups of devices.
 
     Raises:
       InputError: there is not enough memory.
     """
-    settings = resolved.settings
     if settings.loss_function or not find_dataset(settings.dataset).generated or jax.process_count() > 1:
         return
     minimal: Any = {"devices": 1, "examples_per_device": 1, "reference_size": 1, "validation_examples": 0}
-    sample = inputs.load_device_dataset(dataclasses.replace(settings, **minimal), resolved)
+    sample = inputs.load_device_dataset(dataclasses.replace(settings, **minimal))
     examples = inputs.training_examples(settings)
     if examples * sample.x_train[0].nbytes < _MANY_BYTES:
         return
-    problem = _problem_shapes(resolved, sample, examples, topology)
+    problem = _problem_shapes(settings, sample, examples, topology)
     needed = examples * sample.x_train[0].nbytes + _tree_bytes(problem.x)
     if jax.default_backend() == "cpu":
-        values = factory.collect_hyperparameters(resolved) | {"consensus_step_size": 1.0, "learning_rate": 1.0}
-        groups = [groups[0]._replace(size=1)] if "pooled" in resolved.entry.traits else groups
-        algorithm = factory.build_algorithm(resolved, problem, sample.outputs, groups, values)
+        values = factory.collect_hyperparameters(settings) | {"consensus_step_size": 1.0, "learning_rate": 1.0}
+        groups = [groups[0]._replace(size=1)] if "pooled" in settings.entry.traits else groups
+        algorithm = factory.build_algorithm(settings, problem, sample.outputs, groups, values)
         state = jax.eval_shape(algorithm.init, abstract_key(), problem)
         needed = max(needed, _tree_bytes((problem, state)))
     _check_fits(needed, host.available_host_memory(), "free on this machine")
 
 
-def _problem_shapes(resolved: ResolvedSettings, sample: Dataset, examples: int, topology: Topology) -> Problem:
+def _problem_shapes(settings: Record, sample: Dataset, examples: int, topology: Topology) -> Problem:
     """Return the array shapes of a problem with `examples` generated examples, each shaped as in `sample`."""
-    settings, devices = resolved.settings, topology.network.devices
+    devices = topology.network.devices
     reference = settings.reference_size or min(2000, examples // 4)
     private = settings.examples_per_device * devices or examples - reference - settings.validation_examples
     tests = settings.eval_examples or len(sample.x_test)

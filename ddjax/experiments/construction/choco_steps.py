@@ -7,23 +7,20 @@ CHOCO's default step comes from compressing uniform random messages. This also c
 messages overstate what top-k keeps under error feedback.
 """
 
-import functools
 import math
-from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterator
+from typing import NamedTuple
 
 import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments.construction.factory import Hyperparameters, for_parameters
 from ddjax.learning import Population
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
-from ddjax.settings.resolution import ResolvedSettings, resolve_settings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.types import Problem, PyTree, working_dtype
 
 _PROBED_NUMBERS = 2**18
@@ -39,84 +36,77 @@ class _Probe(NamedTuple):
 
 
 def choose_choco_steps(
-    resolved: ResolvedSettings,
-    problem: Problem,
-    topology: Topology,
-    values: Hyperparameters,
-    build_population: Callable[[], Population],
-) -> dict[str, Any]:
-    """Return the changes to the hyperparameters `values` that adapt the step sizes of built-in components."""
-    entry, settings, _ = resolved
-    population = functools.cache(build_population)
+    settings: Record, problem: Problem, topology: Topology, build_population: Callable[[], Population]
+) -> Iterator[tuple[str, float]]:
+    """Yield the name and the value of each step size that a built-in component lacks."""
+    entry = settings.entry
 
-    def probe(quantity: str, compressor: str) -> _Probe:
-        built = _build_compressor(quantity, compressor)
+    def probe(quantity: str, spec: str) -> _Probe:
+        compressor = COMPRESSORS.parse(spec).build()
         if quantity == "parameters":
-            return probe_compressor(built, find_largest_model(population()))
+            return probe_compressor(compressor, find_largest_model(build_population()))
         examples = problem.reference.shape[0]
-        shape = 1, min(settings.reference_batch_size or examples, examples), population().outputs_count(problem)
-        return probe_compressor(built, jax.ShapeDtypeStruct(shape, working_dtype()))
+        shape = 1, min(settings.reference_batch_size or examples, examples), build_population().outputs_count(problem)
+        return probe_compressor(compressor, jax.ShapeDtypeStruct(shape, working_dtype()))
 
-    changes: dict[str, Any] = {}
-    if entry.parameter_mixer in values and _lacks_step("parameters", second := for_parameters(settings)):
-        step = _estimate_stable_step(probe("parameters", second.compressor), topology)
-        step += estimate_slack(second, settings.rounds / settings.parameters_every)
-        changes[entry.parameter_mixer] = _as_setting(step)
-    # Dual distillation is designed around signs with the step size 1.
-    sends_signs_of_logits = entry.mixes == "logits" and settings.compressor in ("", "sign")
-    if _lacks_step(entry.mixes, settings) and not sends_signs_of_logits:
+    if _has_second_choco(settings) and not settings.parameter_choco_step_size:
+        step = _estimate_stable_step(probe("parameters", settings.parameter_compressor), topology)
+        slack = estimate_slack(settings.parameter_compressor, settings.rounds / settings.parameters_every)
+        yield "parameter_choco_step_size", step + slack
+    if settings.choco_step_size:
+        return
+    if _is_choco(entry.mixes, settings.mixing) and (entry.mixes, settings.compressor) == ("logits", "sign"):
+        yield "choco_step_size", 1.0  # dual distillation is designed around this step size
+    elif _is_choco(entry.mixes, settings.mixing):
         measured = probe(entry.mixes, settings.compressor)
         step = _estimate_stable_step(measured, topology, entry.traits)
         if entry.mixes == "parameters" and not entry.traits & {"corrects_drift", "global_momentum"}:
-            step += estimate_slack(settings, settings.rounds)
+            step += estimate_slack(settings.compressor, settings.rounds)
         # The pull toward a device's own soft decisions damps the effect of stale copies, but not that of noise.
-        if settings.consensus_step_size_schedule == "constant" and measured.energy < 1:
-            step += values["consensus_step_size"] / 2
-        changes |= _as_setting(step)
+        has_pull = "consensus_step_size" in settings.used and settings.consensus_step_size_schedule == "constant"
+        if has_pull and measured.energy < 1:
+            step += settings.consensus_step_size / 2
+        yield "choco_step_size", step
     elif entry.build is ALGORITHMS.own["beer"].build:
         step = _estimate_stable_step(probe("parameters", settings.compressor), topology, {"corrects_drift"})
-        changes |= _as_setting(min(step, 0.5))  # larger steps oscillate even without compression
+        yield "choco_step_size", min(step, 0.5)  # larger steps oscillate even without compression
     elif entry.build is ALGORITHMS.own["lead"].build:
         error = 1 - probe("parameters", settings.compressor).contraction
-        changes |= _as_setting(0.1 / max(error, 0.1))
-    return changes
+        yield "choco_step_size", 0.1 / max(error, 0.1)
 
 
-def _build_compressor(quantity: str, spec: str) -> Compressor:
-    return COMPRESSORS.parse(spec or MIXERS["choco"].usual[quantity]["compressor"]).build()
-
-
-def estimate_slack(settings: Settings, exchanges: float) -> float:
+def estimate_slack(compressor: str, exchanges: float) -> float:
     """Return by how much a compressor of low rank may exceed the stable step size, in a run with so many exchanges.
 
     Trained layers change in a few directions, which such a compressor sends at once. An unstable step must first
     excite all the others, and that takes a number of exchanges in inverse proportion to the excess.
     """
-    compressor = _build_compressor("parameters", settings.compressor)
-    if not compressor.is_low_rank:
+    if not COMPRESSORS.parse(compressor).build().is_low_rank:
         return 0.0
     return _TOLERATED_EXCESS / max(exchanges, _FEWEST_EXCHANGES)
 
 
-def depends_on_rounds(settings: Settings, rounds: int) -> bool:
+def depends_on_rounds(settings: Record, rounds: int) -> bool:
     """Return whether a run would have another default step size with this number of rounds."""
-    entry, effective, used = resolve_settings(settings)
-    if settings.choco_step_size or "choco_step_size" not in used:
-        return False
-    periods = [(effective, 1)] if _lacks_step("parameters", effective) and entry.mixes == "parameters" else []
-    if effective.parameters_every and _lacks_step("parameters", second := for_parameters(effective)):
-        periods.append((second, effective.parameters_every))
-    return any(estimate_slack(x, rounds / period) != estimate_slack(x, x.rounds / period) for x, period in periods)
+    requested = settings.without_implied()
+    periods = []
+    if settings.entry.mixes == "parameters" and _is_choco("parameters", settings.mixing):
+        periods.append((settings.compressor, 1))
+    if _has_second_choco(settings) and not requested.parameter_choco_step_size:
+        periods.append((settings.parameter_compressor, settings.parameters_every))
+    return not requested.choco_step_size and any(
+        estimate_slack(spec, rounds / period) != estimate_slack(spec, settings.rounds / period)
+        for spec, period in periods
+    )
 
 
-def _lacks_step(quantity: str, settings: Settings) -> bool:
+def _is_choco(quantity: str, mixing: str) -> bool:
     choco = MIXERS.own["choco"]
-    return quantity in choco.usual and MIXERS.parse(settings.mixing).entry is choco and not settings.choco_step_size
+    return quantity in choco.usual and MIXERS.parse(mixing).entry is choco
 
 
-def _as_setting(step: float) -> dict[str, float]:
-    """Round to two digits, so that the printed value repeats the run."""
-    return {"choco_step_size": min(1.0, float(f"{step:.2g}"))}
+def _has_second_choco(settings: Record) -> bool:
+    return "parameter_choco_step_size" in settings.used and _is_choco("parameters", settings.parameter_mixing)
 
 
 def find_largest_model(population: Population) -> PyTree:

@@ -22,7 +22,7 @@ from ddjax.backend.host import available_cores, cache_folder, keep_freed_memory,
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.muting import share_between_threads
 from ddjax.errors import InputError, unknown_name_error, warn_user
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.text.phrases import format_count
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
@@ -45,7 +45,7 @@ class JoinError(InputError):
 
 
 def configure_jax(
-    settings: Settings,
+    settings: Record,
     warn: Callable[[str], None] = warn_user,
     *,
     own_process: bool = True,
@@ -119,18 +119,18 @@ def _start_backend() -> None:
         ) from None
 
 
-def check_precision(settings: Settings) -> None:
+def check_precision(settings: Record) -> None:
     """Raise `InputError` if the precision is unknown."""
     if settings.precision not in PRECISIONS:
         raise unknown_name_error("precision", settings.precision, PRECISIONS)
 
 
-def _matmul_precision(settings: Settings) -> str:
+def _matmul_precision(settings: Record) -> str:
     return strategies.matmul_precision(sharding.mesh_platform(), settings.precision)
 
 
 @contextlib.contextmanager
-def precision_scope(settings: Settings) -> Iterator[None]:
+def precision_scope(settings: Record) -> Iterator[None]:
     """Set the precision of an experiment in this thread while the context lasts, and allow rank promotion."""
     check_precision(settings)
     is_double = settings.precision == "float64"
@@ -138,7 +138,7 @@ def precision_scope(settings: Settings) -> Iterator[None]:
         yield
 
 
-def check_backend(settings: Settings) -> None:
+def check_backend(settings: Record) -> None:
     """Raise `InputError` if the settings ask for a precision or for CUDA graphs that this backend lacks."""
     if settings.cuda_graph and jax.default_backend() in ("cpu", "tpu"):
         raise InputError(f"--cuda_graph is only for GPUs, but this run is on a {jax.default_backend().upper()}")

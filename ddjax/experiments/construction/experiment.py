@@ -34,38 +34,35 @@ from ddjax.experiments.construction import (
 from ddjax.experiments.construction.autotuning import Strategies, Tuning, TuningOptions, autotune
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.byzantine import draw_byzantine_devices
-from ddjax.experiments.construction.choco_steps import choose_choco_steps
-from ddjax.experiments.construction.completion import complete_settings
 from ddjax.experiments.construction.customization import Customization, ModelCache
+from ddjax.experiments.construction.derived import Parts, record_strategies
 from ddjax.experiments.construction.factory import Hyperparameters
 from ddjax.experiments.construction.frozen import freeze_parameters
 from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
 from ddjax.experiments.construction.learning_rates import (
     SGD_RATE,
     DefaultRate,
-    choose_learning_rate,
     find_training_inputs,
 )
 from ddjax.experiments.construction.own_task import attach_own_task
 from ddjax.experiments.construction.padding import pad_indices
 from ddjax.experiments.construction.profiles import load_profiles
+from ddjax.experiments.construction.rules import Sources, Stage, apply_rules, decide, imply_again
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.private_steps import count_private_steps
-from ddjax.learning.views import choose_views
-from ddjax.models import MODELS
 from ddjax.models.build import Constructor
 from ddjax.networks import Topology
 from ddjax.registry import Registry, bound_objects
-from ddjax.settings import resolution
-from ddjax.settings.fields import builtin_fields, stored_name
+from ddjax.settings.checks import check_entries, check_settings, destabilizing_settings
+from ddjax.settings.fields import builtin_fields
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.objects import bind_components
-from ddjax.settings.parameters import replace_settings
-from ddjax.settings.resolution import ResolvedSettings
-from ddjax.settings.settings import ObjectiveSettings, Settings, knows_given_names, list_given_names
+from ddjax.settings.record import REQUESTED, ObjectiveSettings, Record, mark_given
+from ddjax.settings.settings import Settings
+from ddjax.settings.usage import is_timed
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
 from ddjax.simulation.simulation import open_core
@@ -97,19 +94,15 @@ class Experiment(NamedTuple):
     """An experiment that is ready to run.
 
     Attributes:
-      settings: settings as given.
+      settings: the record of the run, with the values that ddjax has decided.
       algorithm: algorithm to run.
       problem: data and graph, with all arrays on the accelerators.
       simulation: compiled simulation of the algorithm on the problem.
       population: simulated devices.
       topology: communication graph of the devices.
-      consensus_step_size: step size `ζ` of the consensus, given by the user or chosen automatically; `None` if the
-        algorithm has none.
-      learning_rate: learning rate `η`, given by the user or chosen automatically.
       facts: metadata of the data (see `data.Prepared`), with two more keys. `digest` is a hash of the data and the
         graph, and `files` holds the hash of each input file.
-      resolved: the settings that the run uses, and the registry entry of its algorithm.
-      tuning: execution strategies that `autotune` picked, which are also in `resolved`; `None` without `autotune`.
+      tuning: execution strategies that `autotune` picked, which are also in `settings`; `None` without `autotune`.
       customization: the user's own loss, metrics and frozen parameters, as the learners have them.
       default_rate: how the learning rate was chosen; `None` if the user gave it.
       private_steps: number of DP-SGD steps of a device in the whole run, for which the noise is calibrated.
@@ -118,22 +111,29 @@ class Experiment(NamedTuple):
       recipe: what the algorithm was built from, with which `changes.traces` builds and traces it again.
     """
 
-    settings: Settings
+    settings: Record
     algorithm: Algorithm
     problem: Problem
     simulation: Simulation
     population: Population
     topology: Topology
-    consensus_step_size: float | None
-    learning_rate: float
     facts: data.Metadata
-    resolved: ResolvedSettings = None  # type: ignore[assignment]  # `build` always passes it
     tuning: Tuning | None = None
     customization: Customization = Customization()
     default_rate: DefaultRate | None = None
     recipe: Recipe | None = None
     private_steps: int = 0
     secret: int | None = None
+
+    @property
+    def learning_rate(self) -> float:
+        """Learning rate `η`, given by the user or chosen automatically."""
+        return self.settings.learning_rate or SGD_RATE
+
+    @property
+    def consensus_step_size(self) -> float | None:
+        """Step size `ζ` of the consensus, given by the user or chosen automatically; `None` if the run has none."""
+        return self.settings.consensus_step_size if "consensus_step_size" in self.settings.used else None
 
     def with_secret_noise(self) -> "Experiment":
         """Return the experiment with a new `secret`, if it has differential privacy; all processes must call this."""
@@ -194,12 +194,12 @@ class Experiment(NamedTuple):
 
 
 @contextlib.contextmanager
-def _advise_on_divergence(settings: Settings) -> Iterator[None]:
+def _advise_on_divergence(settings: Record) -> Iterator[None]:
     """If the `with` block raises `DivergedError`, add advice on which step sizes and loss weights to lower."""
     try:
         yield
     except DivergedError as error:
-        error.advise(resolution.destabilizing_settings(settings))
+        error.advise(destabilizing_settings(settings))
         raise
 
 
@@ -215,8 +215,7 @@ def build(
     """Build an experiment. No results are written, even if `output_dir` is set.
 
     Args:
-      settings: settings of the experiment. A copy, as from `dataclasses.replace`, does not know which values were
-        given, so it gets no defaults that depend on the algorithm; give changes as `keywords` instead.
+      settings: the request. Of an `Experiment.settings`, only the given values count; the others are decided again.
       mesh: mesh on which to run; all accelerators if `None`. A run uses at most one CPU device per simulated device,
         and fewer if a server samples only a few small models and `host_devices` is not set.
       like: simulation whose compiled programs are reused if this experiment would compile the same ones. This is
@@ -232,231 +231,182 @@ def build(
       >>> [evaluation.round for evaluation in build(settings).run()]
       [0, 5, 10]
     """
-    is_object = settings is not None
-    is_copy = settings is not None and not knows_given_names(settings)
-    if settings is None:
-        settings = Settings(**keywords)
-    present, inherited = list_given_names(settings)
-    if is_copy:  # a given float is another object than its default, even if they are equal
-        weight = "distillation_weight", "polyak_limit"
-        present |= {name for name in weight if getattr(settings, name) is not getattr(Settings, name)}
-    if is_object and keywords:
-        settings = replace_settings(settings, keywords)
-        changed, from_file = list_given_names(settings)
-        present |= changed | {stored_name(name) for name, value in keywords.items() if value is not None}
-        inherited |= from_file
-    settings.check()
+    request = dataclasses.replace(Settings(**(settings.list_keywords() if settings else {})), **keywords)
+    values, from_file, inherited = request.convert()
     with hand_over_results():
-        settings = complete_settings(settings, present, inherited, prefers=not is_copy)
-        experiment = build_experiment(settings, mesh, like, entering, tuning_options=tuning_options)
-    return experiment if is_object or "seed" in present else experiment.with_secret_noise()
+        record = decide(Sources(mark_given(values, from_file), inherited))
+        experiment = build_experiment(record, mesh, like, entering, tuning_options=tuning_options)
+    return experiment if record.get_origin("seed") in REQUESTED else experiment.with_secret_noise()
 
 
 def build_experiment(
-    settings: Settings,
+    settings: Record,
     mesh: jax.sharding.Mesh | None = None,
     like: Simulation | None = None,
     entering: Callable[[str], None] = lambda phase: None,
     *,
     tuning_options: TuningOptions | None = None,
 ) -> Experiment:
-    """Do what `build` does, for settings that `complete_settings` has completed."""
+    """Do what `build` does, for a record from `rules.decide`; the noise of differential privacy follows the seed."""
     settings.check()
     settings = bind_components(settings)
-    resolution.check_entries()
-    settings = resolution.apply_entry_presets(settings)
+    check_entries()
     execution.check_backend(settings)
     arguments = mesh, like, entering, tuning_options or TuningOptions()
     with execution.precision_scope(settings):
         with contextlib.suppress(factory.NotAVariantError):
-            return _build_resolved(settings, resolution.check_settings(settings), *arguments)
+            return _build_checked(check_settings(settings), *arguments)
         # The user's algorithm is limited to the settings that its entry lists (see `AlgorithmEntry.supplied`).
         traits = ALGORITHMS.parse(settings.algorithm).entry.traits - {"variant"}
         settings = dataclasses.replace(settings, algorithm=ALGORITHMS.vary(settings.algorithm, traits=traits))
-        return _build_resolved(settings, resolution.check_settings(settings), *arguments)
+        return _build_checked(check_settings(imply_again(settings)), *arguments)
 
 
-def _build_resolved(
-    requested: Settings,
-    resolved: ResolvedSettings,
+def _build_checked(
+    settings: Record,
     mesh: jax.sharding.Mesh | None,
     like: Simulation | None,
     entering: Callable[[str], None],
     tuning_options: TuningOptions,
 ) -> Experiment:
-    """Build the experiment from the `resolved` settings; it keeps the `requested` ones for its records."""
-    settings = resolved.settings
-    hyperparameters = factory.collect_hyperparameters(resolved)
+    hyperparameters = factory.collect_hyperparameters(settings)
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
-    mixer = factory.build_mixer(resolved.entry.mixes, settings, hyperparameters)
-    topology = factory.build_run_topology(resolved, mixer)
+    mixer = factory.build_mixer(settings.entry.mixes, settings, hyperparameters)
+    topology = factory.build_run_topology(settings, mixer)
     profiles = load_profiles(settings.clock, settings.devices, settings.seed)
-    mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in resolved.entry.traits)
-    capacity.check_memory_before_loading(resolved, topology, device_groups(settings))
+    mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in settings.entry.traits)
+    capacity.check_memory_before_loading(settings, topology, device_groups(settings))
 
     entering("data")
-    problem, facts = inputs.prepare_inputs(settings, topology, mesh.size, resolved)
+    problem, facts = inputs.prepare_inputs(settings, topology, mesh.size)
     training_inputs = find_training_inputs(problem, settings)
     end_handover()
     host.release_freed_memory()
     _record_pretrained_models(settings, facts)
 
     entering("compiling")
-    problem, groups = _equip_devices(resolved, problem, facts, hyperparameters)
-    resolved = _with_default_views(resolved, problem, facts, groups)
-
+    problem, groups = _equip_devices(settings, problem, facts, hyperparameters)
     # The compiled program gets only shapes, so that it does not keep the data in memory.
     shapes = tree_shapes(problem)
-    step_size = factory.consensus_step_size(resolved, mixer, topology)
-    hyperparameters["consensus_step_size"] = step_size or 0.0
     black = factory.black_pixel(facts) if settings.augment else 0.0
-    assembler = _Assembler(requested, black, shapes, facts, groups, hyperparameters, step_size, profiles, mesh, like)
-    assembler = assembler.fit_optimizers(resolved)
-    assembler, default_rate = assembler.choose_defaults(resolved, topology, problem, training_inputs)
-    assembler = assembler.fit_mesh(resolved, problem)
+    assembler = _Assembler(black, shapes, facts, groups, hyperparameters, profiles, mesh, like).fit_optimizers(settings)
+    build_population = functools.cache(functools.partial(assembler.build_population, settings))
+    parts = Parts(settings, mixer, topology, problem, training_inputs, facts, assembler.groups, build_population)
+    settings = apply_rules(settings, parts, Stage.BUILD)
+    assembler = assembler._replace(hyperparameters=hyperparameters | factory.collect_hyperparameters(settings))
+    assembler = assembler.fit_mesh(settings, problem, build_population)
     if settings.epsilon:
-        assembler, problem = assembler.calibrate_noise(resolved, topology, problem)
-    experiment = assembler.assemble(resolved, topology, problem, None)
+        assembler, problem = assembler.calibrate_noise(settings, topology, problem)
+    experiment = assembler.assemble(settings, topology, problem, None)
     assembler.examine(experiment)
-    if not settings.autotune:
-        return experiment._replace(default_rate=default_rate)
-    rebuild = functools.partial(assembler.change_strategies, experiment, problem, mixer)
-    fastest, tuning = autotune(experiment, rebuild, tuning_options)
-    return fastest._replace(tuning=tuning, default_rate=default_rate)
+    if settings.autotune:
+        rebuild = functools.partial(assembler.change_strategies, experiment, problem, mixer)
+        fastest, tuning = autotune(experiment, rebuild, tuning_options)
+        experiment = fastest._replace(tuning=tuning)
+    return experiment._replace(default_rate=parts.default_rate)
 
 
 def _equip_devices(
-    resolved: ResolvedSettings, problem: Problem, facts: data.Metadata, hyperparameters: dict[str, Any]
+    settings: Record, problem: Problem, facts: data.Metadata, hyperparameters: dict[str, Any]
 ) -> tuple[Problem, list[DeviceGroup]]:
     """Return the groups of devices with their models, losses and weights, and the problem that they train on."""
-    settings = resolved.settings
     plain = attach_sparse_models(device_groups(settings, facts), facts)
     problem, customized = _attach_customization(settings, problem, facts, plain)
     problem = draw_byzantine_devices(settings, settings.seed).poison(problem, facts["outputs"])
     groups = _match_and_freeze_weights(settings, problem, facts, customized, hyperparameters)
-    return _pool_devices(settings, problem, groups) if "pooled" in resolved.entry.traits else (problem, groups)
+    return _pool_devices(settings, problem, groups) if "pooled" in settings.entry.traits else (problem, groups)
 
 
 class _Assembler(NamedTuple):
     """What stays the same while an experiment is assembled with different execution strategies.
 
-    `requested` are the settings as given, and `black` is the value with which augmentation pads images.
+    `black` is the value with which augmentation pads images.
     """
 
-    requested: Settings
     black: float
     shapes: Problem
     facts: data.Metadata
     groups: list[DeviceGroup]
     hyperparameters: Hyperparameters
-    consensus_step_size: float | None
     profiles: Any
     mesh: jax.sharding.Mesh
     like: Simulation | None
     private_steps: int = 0
 
-    def _build_population(self, resolved: ResolvedSettings) -> Population:
+    def build_population(self, settings: Record) -> Population:
+        """Build the devices, without attacks."""
         arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
-        return factory.build_population(resolved, *arguments, black=self.black)
+        return factory.build_population(settings, *arguments, black=self.black)
 
-    def fit_optimizers(self, resolved: ResolvedSettings) -> "_Assembler":
+    def fit_optimizers(self, settings: Record) -> "_Assembler":
         """Attach the trees that the user's optimizers need, try a step, and note how models and optimizers are used."""
         outputs = self.facts["outputs"]
         trial = {**self.hyperparameters, "learning_rate": 1.0}
-        build_models = functools.partial(factory.build_models, resolved.settings, self.shapes, outputs, self.groups)
-        trees, optimizer_notes = optimizers.fit_parameter_trees(resolved, trial, build_models)
+        build_models = functools.partial(factory.build_models, settings, self.shapes, outputs, self.groups)
+        trees, optimizer_notes = optimizers.fit_parameter_trees(settings, trial, build_models)
         groups = _customize_groups(self.groups, trees=trees)
-        build_trial = functools.partial(factory.build_population, resolved, self.shapes, outputs, groups, trial)
-        optimizers.check_steps(resolved, trial, build_trial, dict(trees))
-        model_notes = factory.describe_models(resolved.settings, self.shapes, outputs, groups)
+        build_trial = functools.partial(factory.build_population, settings, self.shapes, outputs, groups, trial)
+        optimizers.check_steps(settings, trial, build_trial, dict(trees))
+        model_notes = factory.describe_models(settings, self.shapes, outputs, groups)
         self.facts["notes"] = [*self.facts["notes"], *model_notes, *optimizer_notes]
         return self._replace(groups=groups)
 
-    def choose_defaults(
-        self, resolved: ResolvedSettings, topology: Topology, problem: Problem, training_inputs: Any
-    ) -> tuple["_Assembler", DefaultRate | None]:
-        """Choose CHOCO's step sizes and the learning rate unless they are given, and whether to train in sequence."""
-        groups = self.groups
-        values: dict[str, Any] = {**self.hyperparameters, "learning_rate": resolved.settings.learning_rate or SGD_RATE}
-        arguments = resolved, problem, self.facts["outputs"], groups, {**values}
-        build_population = functools.partial(factory.build_population, *arguments)
-        has_choco_step = self.requested.choco_step_size or "choco_step_size" in resolved.entry.fixed
-        if not has_choco_step:
-            values |= choose_choco_steps(resolved, self.shapes, topology, values, build_population)
-        if meshes.is_faster_in_sequence(self.mesh, resolved, problem, build_population):
-            groups = _customize_groups(groups, sequential=True)
-        default = None
-        if not resolved.settings.learning_rate:
-            custom = groups[0].customization
-            default = choose_learning_rate(resolved, problem, training_inputs, self.facts, custom, build_population)
-            values["learning_rate"] = default.rate
-            if "polyak_limit" in values:
-                values["polyak_limit"] *= default.limit_factor
-        return self._replace(groups=groups, hyperparameters=values), default
+    def fit_mesh(self, settings: Record, problem: Problem, build_population: Callable[[], Population]) -> "_Assembler":
+        """Decide whether devices train in sequence, and use no more host devices than a round keeps busy."""
+        if meshes.is_faster_in_sequence(self.mesh, settings, problem, build_population):
+            self = self._replace(groups=_customize_groups(self.groups, sequential=True))
+            build_population = functools.partial(self.build_population, settings)
+        return self._replace(mesh=meshes.fit_mesh_to_work(self.mesh, settings, problem, build_population))
 
-    def fit_mesh(self, resolved: ResolvedSettings, problem: Problem) -> "_Assembler":
-        """Return an assembler whose mesh has no more host devices than a round keeps busy."""
-        build_population = functools.partial(self._build_population, resolved)
-        return self._replace(mesh=meshes.fit_mesh_to_work(self.mesh, resolved, problem, build_population))
-
-    def calibrate_noise(
-        self, resolved: ResolvedSettings, topology: Topology, problem: Problem
-    ) -> tuple["_Assembler", Problem]:
+    def calibrate_noise(self, settings: Record, topology: Topology, problem: Problem) -> tuple["_Assembler", Problem]:
         """Return an assembler that knows the number of DP-SGD steps, and the problem with the noise for them."""
-        settings = resolved.settings
         calibrate = functools.partial(
             calibrate_dp_noise,
             problem,
-            dataclasses.replace(self._build_population(resolved), local_steps=1),
+            dataclasses.replace(self.build_population(settings), local_steps=1),
             epsilon=settings.epsilon,
             delta=settings.delta,
             clipping_norm=settings.clipping_norm,
         )
         steps = settings.rounds * settings.local_steps
         if _runs_users_code(settings):
-            steps = trace_private_steps(self.assemble(resolved, topology, calibrate(rounds=steps), None))
+            steps = trace_private_steps(self.assemble(settings, topology, calibrate(rounds=steps), None))
         return self._replace(private_steps=steps), calibrate(rounds=steps)
 
-    def assemble(
-        self, resolved: ResolvedSettings, topology: Topology, problem: Problem, placed: Problem | None
-    ) -> Experiment:
+    def assemble(self, settings: Record, topology: Topology, problem: Problem, placed: Problem | None) -> Experiment:
         """Build the experiment; `placed` is a copy of `problem` that is already on the accelerators, or `None`."""
         speeds = None
         if self.profiles:  # the operations of a convolution do not depend on its execution strategy
-            plain = resolved._replace(settings=dataclasses.replace(resolved.settings, convolution="native"))
-            speeds = build_timing(resolved, problem, self._build_population(plain), self.profiles)
-        if resolution.is_timed(resolved.entry, resolved.settings):
+            plain = dataclasses.replace(settings, convolution="native")
+            speeds = build_timing(settings, problem, self.build_population(plain), self.profiles)
+        if is_timed(settings.entry, settings):
             problem = problem._replace(timing=speeds)
             speeds = None
-        make, simulation = self._find_simulation(resolved, problem, placed, speeds)
-        is_sent = "reference_at_server" not in resolved.entry.traits and simulation.reads_reference()
+        make, simulation = self._find_simulation(settings, problem, placed, speeds)
+        is_sent = "reference_at_server" not in settings.entry.traits and simulation.reads_reference()
         simulation.reference_bytes = self.facts["reference"]["bytes_to_distribute"] if is_sent else 0
         return Experiment(
-            self.requested,
+            settings,
             make(self.hyperparameters),
             simulation.problem,  # on the accelerators, so that the copy on the host can be freed
             simulation,
             make.build_population(self.hyperparameters),
             topology,
-            self.consensus_step_size,
-            self.hyperparameters["learning_rate"],
             self.facts,
-            resolved,
             customization=self.groups[0].customization,
             private_steps=self.private_steps,
             recipe=Recipe(self.shapes, tree_shapes(problem), self.groups, self.hyperparameters, make),
         )
 
     def _find_simulation(
-        self, resolved: ResolvedSettings, problem: Problem, placed: Problem | None, speeds: Any
+        self, settings: Record, problem: Problem, placed: Problem | None, speeds: Any
     ) -> tuple[Blueprint, Simulation]:
         """Reuse the compiled programs of `like` if they serve this run, and otherwise make a new simulation."""
-        settings = resolved.settings
         values = self.hyperparameters
         like = self.like
         context = self.mesh, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
-        make = Blueprint(resolved, self.shapes, self.facts["outputs"], self.groups, self.black, context)
+        make = Blueprint(settings, self.shapes, self.facts["outputs"], self.groups, self.black, context)
         source = like and open_core(like).source
         reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
         runs_users_code = _runs_users_code(settings)
@@ -489,21 +439,21 @@ class _Assembler(NamedTuple):
             drawn = self.groups[0].customization.frozen
             facts["frozen_values"] = {parameters.digest: parameters.fingerprint for _, parameters in drawn}
 
-        def rebuild_algorithm(resolved: ResolvedSettings) -> Algorithm:
-            return factory.build_algorithm(resolved, self.shapes, facts["outputs"], self.groups, self.hyperparameters)
+        def rebuild_algorithm(settings: Record) -> Algorithm:
+            return factory.build_algorithm(settings, self.shapes, facts["outputs"], self.groups, self.hyperparameters)
 
         notes = optimizers.check_state(
-            experiment.resolved, experiment.population, experiment.problem, rebuild_algorithm
+            experiment.settings, experiment.population, experiment.problem, rebuild_algorithm
         )
         facts["notes"] = [*facts["notes"], *notes]
-        for choice in enabled_measurements(experiment.resolved.settings):
+        for choice in enabled_measurements(experiment.settings):
             choice.entry.check(experiment)
 
     def change_strategies(
         self, experiment: Experiment, problem: Problem, mixer: Mixer | None, changes: Strategies
     ) -> Experiment:
         """Build the experiment again with other execution strategies; `problem` is its copy on the host."""
-        changed = experiment.resolved._replace(settings=dataclasses.replace(experiment.resolved.settings, **changes))
+        changed = record_strategies(experiment.settings, changes)
         if "mixing_product" not in changes:
             return self.assemble(changed, experiment.topology, problem, experiment.problem)
         graph = factory.build_run_topology(changed, mixer)
@@ -512,30 +462,17 @@ class _Assembler(NamedTuple):
         return self.assemble(changed, graph, problem._replace(network=graph.network), placed)
 
 
-def _record_pretrained_models(settings: Settings, facts: data.Metadata) -> None:
+def _record_pretrained_models(settings: Record, facts: data.Metadata) -> None:
     facts.update(cast(data.Metadata, pretrained.record_models(settings)))
     for name, model in facts.get("pretrained", {}).items():
         if model["prefix"]:
             facts["notes"] = [*facts["notes"], f"each text gets the prefix {model['prefix']!r}, which {name} asks for"]
 
 
-def _with_default_views(
-    resolved: ResolvedSettings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
-) -> ResolvedSettings:
-    """Choose the setting `views` from the data and the models, if the algorithm needs it and the user gave none."""
-    entry, settings, _ = resolved
-    if "views" not in entry.taken or settings.views:
-        return resolved
-    convolutional = all(MODELS[group.model].convolutional for group in groups)
-    signals = facts["inputs"].keys() & {"sample_rate", "signals"} or inputs.find_signal_model(settings)
-    views = choose_views(problem, convolutional and not signals)
-    return resolved._replace(settings=dataclasses.replace(settings, views=views))
-
-
 def _check_shared_heads(experiment: Experiment) -> None:
     """Refuse to share a last layer, or its inputs, if these inputs are the features of different encoders."""
-    entry, settings, _ = experiment.resolved
-    if "head" not in entry.traits or not list_encoders(experiment.facts["inputs"]):
+    settings = experiment.settings
+    if "head" not in settings.entry.traits or not list_encoders(experiment.facts["inputs"]):
         return
     marks = (
         mark_last_layer(group.learner, experiment.problem, settings.head) for group in experiment.population.groups
@@ -544,7 +481,7 @@ def _check_shared_heads(experiment: Experiment) -> None:
         raise InputError(f"{settings.algorithm} needs a hidden layer that aligns different encoders; use --models=mlp")
 
 
-def _pool_devices(settings: Settings, problem: Problem, groups: list[DeviceGroup]) -> tuple[Problem, list[DeviceGroup]]:
+def _pool_devices(settings: Record, problem: Problem, groups: list[DeviceGroup]) -> tuple[Problem, list[DeviceGroup]]:
     if len(groups) > 1:
         raise InputError(
             f"{settings.algorithm} trains one model, but --models={settings.models} and the feature views or encoders "
@@ -559,7 +496,7 @@ def _customize_groups(groups: list[DeviceGroup], **changes: Any) -> list[DeviceG
 
 
 def _attach_customization(
-    settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
+    settings: Record, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup]
 ) -> tuple[Problem, list[DeviceGroup]]:
     """Attach the user's loss and metrics (see `own_task.attach_own_task`) to the groups."""
     is_study = isinstance(settings, ObjectiveSettings)
@@ -584,7 +521,7 @@ def _attach_customization(
 
 
 def _match_weights(
-    settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup], loaded: Mapping[str, Any]
+    settings: Record, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup], loaded: Mapping[str, Any]
 ) -> dict[str, dict[str, Any]]:
     """Return the `loaded` weights that each model uses, and record the others in the metadata `facts`."""
     shapes = tree_shapes(problem)
@@ -606,7 +543,7 @@ def _match_weights(
 
 
 def _match_and_freeze_weights(
-    settings: Settings, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup], values: dict[str, Any]
+    settings: Record, problem: Problem, facts: data.Metadata, groups: list[DeviceGroup], values: dict[str, Any]
 ) -> list[DeviceGroup]:
     """Attach the frozen parameters to the groups, and leave in `values` only the loaded weights that devices train."""
     if "weights" in values:
@@ -627,11 +564,11 @@ def trace_private_steps(experiment: Experiment) -> int:
     devices = experiment.population.size
     with jax.set_mesh(simulation.mesh):
         start = jax.make_jaxpr(experiment.algorithm.init)(abstract_key(), simulation.problem)
-    in_rounds = count_private_steps(open_program(simulation.traced), devices, experiment.resolved.settings.rounds)
+    in_rounds = count_private_steps(open_program(simulation.traced), devices, experiment.settings.rounds)
     return count_private_steps(open_program(start), devices, 1) + in_rounds
 
 
-def current_input_digest(settings: Settings) -> str:
+def current_input_digest(settings: Record) -> str:
     """Load the data and the graph as they are now, and return their hash, as in `Experiment.facts["digest"]`.
 
     Raises:
@@ -640,28 +577,26 @@ def current_input_digest(settings: Settings) -> str:
     settings.check()
     settings = bind_components(settings)
     with execution.precision_scope(settings):
-        resolved = resolution.resolve_settings(settings)
-        entry, effective, _ = resolved
-        mixer = factory.build_mixer(entry.mixes, effective, factory.collect_hyperparameters(resolved))
-        topology = factory.build_run_topology(resolved, mixer)
-        dataset = inputs.load_device_dataset(settings, resolved)
+        mixer = factory.build_mixer(settings.entry.mixes, settings, factory.collect_hyperparameters(settings))
+        topology = factory.build_run_topology(settings, mixer)
+        dataset = inputs.load_device_dataset(settings)
         reference = inputs.load_reference(settings, dataset)
         return inputs.digest_inputs(place_owners(dataset, topology.nodes), reference, topology)
 
 
 def load_reference_labels(experiment: Experiment) -> np.ndarray:
     """Divide the data again to get the labels of the reference set, which the problem hides from algorithms."""
-    settings = experiment.resolved.settings
-    if settings.reference_dataset and "reference_dataset" in experiment.resolved.used:
+    settings = imply_again(experiment.settings)  # as they were when the data were read
+    if settings.reference_dataset and "reference_dataset" in experiment.settings.used:
         raise InputError("the reference set has labels only if it is split from the training data")
     with execution.precision_scope(settings):
-        problem, facts = inputs.prepare_inputs(settings, experiment.topology, 1, experiment.resolved, keeps_labels=True)
+        problem, facts = inputs.prepare_inputs(settings, experiment.topology, 1, keeps_labels=True)
     if facts["digest"] != experiment.facts["digest"]:
         raise InputError("the labels of the reference set are unknown, because the data changed when read again")
     return np.asarray(problem.y[:0] if problem.reference_labels is None else problem.reference_labels)
 
 
-def _runs_users_code(settings: Settings) -> bool:
+def _runs_users_code(settings: Record) -> bool:
     """Return whether a round runs an algorithm, a mixer, an attack, a compressor or another rule of the user's."""
     fields = builtin_fields(Settings)
     names = ("algorithm", "consensus", "mixing", "byzantine", "compressor", "client_selection")

@@ -1,10 +1,9 @@
-"""Construction of the components of an experiment from resolved settings: graph, devices, mixers and algorithm."""
+"""Construction of the components of an experiment from its settings: graph, devices, mixers and algorithm."""
 
-import dataclasses
 import functools
 import inspect
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -24,6 +23,7 @@ from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.byzantine import ALL_HONEST, ThreatModel, draw_byzantine_devices
 from ddjax.experiments.construction.customization import Architecture, Customization
 from ddjax.experiments.construction.inputs import DeviceGroup
+from ddjax.experiments.construction.learning_rates import SGD_RATE
 from ddjax.learning import (
     CLASSIFICATION,
     Group,
@@ -57,7 +57,6 @@ from ddjax.learning.tasks import Task
 from ddjax.learning.weights import find_unmatched_weights, with_some_weights
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import mix_in_full_precision
-from ddjax.mixing.checks import largest_step_size
 from ddjax.mixing.compression import apply_per_position, require_contraction
 from ddjax.mixing.delayed import delayed
 from ddjax.mixing.encoded import encoded
@@ -71,8 +70,9 @@ from ddjax.networks.faults import draw_rates
 from ddjax.networks.topology import build_idle_ring, build_requested_topology
 from ddjax.settings.fields import Role
 from ddjax.settings.parameters import list_arguments, setting_fields
-from ddjax.settings.resolution import ResolvedSettings, entry_parameters, is_timed, select_entry
-from ddjax.settings.settings import ObjectiveSettings, Settings, select_fields
+from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
+from ddjax.settings.settings import select_fields
+from ddjax.settings.usage import entry_parameters, is_timed, select_entry
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
@@ -86,38 +86,28 @@ class NotAVariantError(InputError):
     """An entry has the trait `variant`, but its function does not return what `build_fedavg` makes."""
 
 
-def collect_hyperparameters(resolved: ResolvedSettings) -> dict[str, Any]:
-    """Return name → value for the hyperparameters, the settings that can change without a new compilation.
-
-    A value of 0 is replaced by the mixer's default for that setting, if it has one. If the algorithm has a second mixer
-    for model parameters, that mixer's values are in a nested dictionary under the key `AlgorithmEntry.parameter_mixer`.
-    """
-    entry, settings, _ = resolved
+def collect_hyperparameters(settings: Record) -> dict[str, Any]:
+    """Return name → value for the hyperparameters, the settings that can change without a new compilation."""
     names = [name for name, field in setting_fields(settings).items() if field.role is Role.HYPERPARAMETER]
-
-    def filled(names: Iterable[str], defaults: Mapping[str, Any]) -> dict[str, float]:
-        return {name: getattr(settings, name) or defaults.get(name, getattr(settings, name)) for name in names}
-
-    names = [name for name in names if name not in OPTIONAL or getattr(settings, name)]
-    values: dict[str, Any] = filled(names, _mixer_defaults(entry.mixes, settings))
-    if "temperature" not in {*resolved.used, *entry.fixed}:  # it is accepted, and an audit would read it
+    values = {name: getattr(settings, name) for name in names if name not in OPTIONAL or getattr(settings, name)}
+    # The rules that choose these step sizes inspect a population and a mixer, which must be built first.
+    values["learning_rate"] = settings.learning_rate or SGD_RATE
+    if "choco_step_size" in settings.used:
+        values["choco_step_size"] = settings.choco_step_size or 1.0
+    if "temperature" not in {*settings.used, *settings.entry.fixed}:  # it is accepted, and an audit would read it
         values["temperature"] = 1.0
-    penalizes = isinstance(settings, ObjectiveSettings) or "penalizes" in entry.traits
-    if settings.weight_decay and penalizes:
-        is_decoupled = "optimizer" in resolved.used and default_weight_decay(settings.optimizer)
-        if not is_decoupled:
-            values[L2_PENALTY] = values.pop("weight_decay")
-    if _exchanges_parameters(resolved):
-        defaults = _mixer_defaults("parameters", for_parameters(settings))
-        values[entry.parameter_mixer] = filled(defaults.keys() & names, defaults)
+    penalizes = isinstance(settings, ObjectiveSettings) or "penalizes" in settings.entry.traits
+    is_decoupled = "optimizer" in settings.used and default_weight_decay(settings.optimizer)
+    if settings.weight_decay and penalizes and not is_decoupled:
+        values[L2_PENALTY] = values.pop("weight_decay")
     if settings.byzantine:
-        values["seed"] = settings.seed  # which determines the devices that lie
+        values["seed"] = settings.seed  # which determines the Byzantine devices
     return values
 
 
-def _exchanges_parameters(resolved: ResolvedSettings) -> bool:
+def _exchanges_parameters(settings: Record) -> bool:
     """Return whether the run exchanges model parameters through a second mixer, besides its main messages."""
-    return bool(resolved.entry.parameter_mixer and resolved.settings.parameters_every)
+    return bool(settings.entry.parameter_mixer and settings.parameters_every)
 
 
 def _build_compressor(spec: str) -> Compressor | None:
@@ -125,31 +115,16 @@ def _build_compressor(spec: str) -> Compressor | None:
     return COMPRESSORS.parse(spec).build() if spec else None
 
 
-def for_parameters(settings: Settings) -> Settings:
-    """Replace `mixing` and `compressor` with `parameter_mixing` and `parameter_compressor`, where these are set."""
-    return dataclasses.replace(
-        settings,
-        mixing=settings.parameter_mixing or settings.mixing,
-        compressor=settings.parameter_compressor or settings.compressor,
-    )
-
-
-def _mixer_defaults(mixes: str, settings: Settings) -> Mapping[str, Any]:
-    """Return the chosen mixer's default settings; `mixes` says what is mixed, such as `parameters`."""
-    return MIXERS.parse(settings.mixing).entry.usual.get(mixes, {}) if mixes else {}
-
-
-def build_mixer(mixes: str, settings: Settings, values: Hyperparameters) -> Mixer | None:
+def build_mixer(mixes: str, settings: Record, values: Hyperparameters) -> Mixer | None:
     """Build the mixer; `mixes` says what is mixed, such as `parameters`. Return `None` if `mixes` is empty."""
     return _build_mixer(mixes, settings.mixing, settings.compressor, settings, values) if mixes else None
 
 
 def _build_mixer(
-    mixes: str, mixing: str, compressor: str, settings: Settings, values: Hyperparameters, width: int = 0
+    mixes: str, mixing: str, compressor: str, settings: Record, values: Hyperparameters, width: int = 0
 ) -> Mixer:
     """Build a mixer; `width` is the number of outputs at one position, if the devices send several positions."""
     choice = MIXERS.parse(mixing)
-    compressor = compressor or choice.entry.usual.get(mixes, {}).get("compressor", "")
     codec = _build_compressor(compressor)
     if codec and mixes != "parameters":
         codec = apply_per_position(unwrap_layers(codec), width)
@@ -166,28 +141,30 @@ def _build_mixer(
     return delayed(inner, settings.message_delay) if settings.message_delay else inner
 
 
-def _look_up(name: str, settings: Settings, values: Hyperparameters) -> Any:
+def _look_up(name: str, settings: Record, values: Hyperparameters) -> Any:
     """Return the value of a setting; a hyperparameter is not read from `settings`, so that programs can be shared."""
     return values[name] if name in values else getattr(settings, name)
 
 
-def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topology:
+def build_run_topology(settings: Record, mixer: Mixer | None) -> Topology:
     """Build the graph with a mixing matrix that suits the algorithm and its mixer."""
     # An algorithm without neighbours ignores these settings, so they must not raise errors.
-    entry, settings, used = resolved
-    spec = settings.topology if "topology" in used else "ring"
-    weights = settings.mixing_weights if "mixing_weights" in used else ""
-    stochastic = entry.weights(mixer, settings)
+    spec = settings.topology if "topology" in settings.used else "ring"
+    weights = settings.mixing_weights if "mixing_weights" in settings.used else ""
+    stochastic = settings.entry.weights(mixer, settings)
     product = settings.mixing_product
     if mixer and "by_link" in mixer.traits and not TOPOLOGIES.parse(spec).entry.whole:
         product = product or "gather"
-    if "topology" in used or weights:
+    if "topology" in settings.used or weights:
         request = Request(settings.devices, weights, settings.seed, stochastic, product)
         build = functools.partial(build_requested_topology, spec, request)
     else:
         build = functools.partial(build_idle_ring, settings.devices, stochastic, product)
     built = compute_once((build.func, build.args), build)
-    if not any(getattr(settings, name) != getattr(Settings, name) for name in (*FAULTS, "link_rates")):
+    faults = {*FAULTS, "link_rates"}
+    if settings.entry.samples_clients:
+        faults.remove("participation")
+    if all(getattr(settings, name) == DEFAULTS[name] for name in faults):
         return built
 
     def rates(name: str) -> Any:
@@ -198,7 +175,7 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
         built.network,
         settings.message_loss,
         _parse_number_pair(settings, "churn", "ON:OFF, two numbers of rounds as in 60:20"),
-        settings.participation,
+        settings.participation if "participation" in faults else 1.0,
         by_sender=stochastic == "column",
         training_rates=rates("training_rates"),
         link_rates=rates("link_rates"),
@@ -206,7 +183,7 @@ def build_run_topology(resolved: ResolvedSettings, mixer: Mixer | None) -> Topol
     return built._replace(network=faulty)
 
 
-def _parse_number_pair(settings: Settings, name: str, form: str) -> tuple[float, float] | None:
+def _parse_number_pair(settings: Record, name: str, form: str) -> tuple[float, float] | None:
     """Parse a setting of two numbers, as in `60:20`; raise `InputError` for any other text."""
     if not (text := getattr(settings, name)):
         return None
@@ -217,23 +194,6 @@ def _parse_number_pair(settings: Settings, name: str, form: str) -> tuple[float,
         raise InputError(f"{name} must be {form}, got {text!r}") from None
 
 
-def consensus_step_size(resolved: ResolvedSettings, mixer: Mixer | None, topology: Topology) -> float | None:
-    """Return the consensus step size `ζ`; `None` if the run does not use one.
-
-    By default, `ζ` is ¾ of the largest step size at which the consensus is stable, but at most 0.5.
-    """
-    if "consensus_step_size" not in resolved.used:
-        return None
-    if resolved.settings.consensus_step_size:
-        return resolved.settings.consensus_step_size
-    limit = largest_step_size(mixer, topology.network, topology.matrices) if mixer else 1.0
-    if mixer and "copies" in mixer.traits:
-        # CHOCO-Gossip moves the eigenvalues of `W` toward 1, but not at all if its step size is 1.
-        gamma = resolved.settings.choco_step_size or 1.0
-        limit = 2 * (1 - gamma) + gamma * topology.largest_consensus_step_size()
-    return min(0.5, 0.75 * limit)
-
-
 def black_pixel(facts: Mapping[str, Any]) -> float:
     """Return the value of a black pixel after input scaling; `facts` is the metadata of the problem."""
     scaling = facts["standardized"]["inputs"]
@@ -241,7 +201,7 @@ def black_pixel(facts: Mapping[str, Any]) -> float:
 
 
 def _build_model(
-    settings: Settings, problem: Problem, outputs: int, architecture: Architecture, custom: Customization
+    settings: Record, problem: Problem, outputs: int, architecture: Architecture, custom: Customization
 ) -> Constructor:
     tokens = jnp.issubdtype(problem.x.dtype, jnp.integer)
     options = {
@@ -254,7 +214,7 @@ def _build_model(
 
 
 def build_models(
-    settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]
+    settings: Record, problem: Problem, outputs: int, groups: list[DeviceGroup]
 ) -> dict[Architecture, Constructor]:
     """Build the constructor of each architecture that the devices have, including those of a proxy and a server."""
     architectures = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
@@ -263,14 +223,14 @@ def build_models(
     return {key: _build_model(settings, problem, outputs, key, groups[0].customization) for key in architectures}
 
 
-def describe_models(settings: Settings, problem: Problem, outputs: int, groups: list[DeviceGroup]) -> list[str]:
+def describe_models(settings: Record, problem: Problem, outputs: int, groups: list[DeviceGroup]) -> list[str]:
     """Return notes on how the user's JAX models are called, such as which flag selects their mode."""
     models = build_models(settings, problem, outputs, groups)
     return [*dict.fromkeys(f"{name} {note}" for (name, _), model in models.items() for note in model.notes)]
 
 
 def build_population(
-    resolved: ResolvedSettings,
+    settings: Record,
     problem: Problem,
     outputs: int,
     groups: list[DeviceGroup],
@@ -283,15 +243,14 @@ def build_population(
 
     `black` is the pixel value with which data augmentation pads images (see `black_pixel`).
     """
-    settings = resolved.settings
     custom = groups[0].customization
     task = custom.adapt_task(infer_task(problem.y))
     # One device that holds all data sees as many examples per round as all devices together.
-    pooled = settings.devices if "pooled" in resolved.entry.traits else 1
+    pooled = settings.devices if "pooled" in settings.entry.traits else 1
     phase = pooled * settings.batch_size, settings.local_steps, settings.local_epochs
     steps = Population((), *phase).steps_per_round(problem.private_indices.shape[1])
     optimizer, limit_step_sizes = _build_local_optimizer(settings, values, steps)
-    distills = "reference_batch_size" in resolved.used
+    distills = "reference_batch_size" in settings.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = ObjectKey(settings), tuple(groups)
 
@@ -306,7 +265,7 @@ def build_population(
             temperature=values["temperature"],
             logit_adjustment=settings.logit_adjustment,
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
-            protected="epsilon" in resolved.used,
+            protected="epsilon" in settings.used,
         )
         if "polyak_limit" in values and not learner.shares_pass:  # one pass gives no gradient of the divergence alone
             learner = learner._replace(step_sizes=limit_step_sizes)
@@ -321,7 +280,7 @@ def build_population(
         chunk = settings.device_chunk or compute_once((architectures, group.model, group.view), choose)
         return Group(learner, group.size, chunk)
 
-    receiver = _build_server_receiver(resolved, senders)
+    receiver = _build_server_receiver(settings, senders)
     members = tuple(build_group(group) for group in groups)
     sequential = custom.sequential and not settings.device_chunk
     minibatch_bytes = 0
@@ -340,7 +299,7 @@ def build_population(
 
 
 def _build_local_optimizer(
-    settings: Settings, values: Hyperparameters, steps: int
+    settings: Record, values: Hyperparameters, steps: int
 ) -> tuple[optax.GradientTransformation, Callable[[Any], jax.Array]]:
     """Build the devices' optimizer, and the step sizes that `polyak_limit` assumes; a round has `steps` steps."""
     if settings.rounds * steps >= 2**31:
@@ -362,7 +321,7 @@ def _build_local_optimizer(
 
 
 def _wrap_learner(
-    learner: Learner, settings: Settings, custom: Customization, values: Hyperparameters, pooled: int, black: float
+    learner: Learner, settings: Record, custom: Customization, values: Hyperparameters, pooled: int, black: float
 ) -> Learner:
     """Add the run's scores, regularization and augmentation to a learner that stands for `pooled` devices."""
     if custom.has_full_batches:
@@ -379,21 +338,20 @@ def _wrap_learner(
     return with_augmentation(learner, settings.augment, black) if settings.augment else learner
 
 
-def _build_server_receiver(resolved: ResolvedSettings, senders: ThreatModel) -> Callable[..., Any]:
+def _build_server_receiver(settings: Record, senders: ThreatModel) -> Callable[..., Any]:
     """Build `Population.heard`, which applies the attack and the robust aggregation rule to a server's messages."""
-    entry, settings, used = resolved
     spec = settings.mixing
     mixing = MIXERS.parse(spec)
-    rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in used else None
-    num_clients = count_from_fraction(min(settings.sampled_fraction, settings.participation), settings.devices)
+    rule = mixing.entry.rule(*mixing.arguments) if mixing.entry.rule and "mixing" in settings.used else None
+    num_clients = count_from_fraction(settings.participation, settings.devices)
     fewest = mixing.entry.fewest(*mixing.arguments)
-    if rule and entry.sends and not entry.mixes and num_clients < fewest:
+    if rule and settings.entry.sends and not settings.entry.mixes and num_clients < fewest:
         raise InputError(f"--mixing={spec} needs at least {fewest} devices in a round, but got {num_clients}")
-    return senders.heard(entry.sends == "soft_decisions", rule)
+    return senders.heard(settings.entry.sends == "soft_decisions", rule)
 
 
 def match_weights(
-    settings: Settings,
+    settings: Record,
     problem: Problem,
     model: Constructor,
     task: Task,
@@ -430,7 +388,7 @@ def match_weights(
 
 
 def build_algorithm(
-    resolved: ResolvedSettings,
+    settings: Record,
     problem: Problem,
     outputs: int,
     groups: list[DeviceGroup],
@@ -438,20 +396,21 @@ def build_algorithm(
     black: float = 0.0,
 ) -> Algorithm:
     """Build the devices and their mixers, and then the algorithm."""
-    entry, settings, _ = resolved
+    entry = settings.entry
     senders = draw_byzantine_devices(settings, values.get("seed"))
     server_tree = dict(groups[0].customization.trees).get(("server_optimizer", (groups[0].model, groups[0].view)))
-    options = _supply_server_options(resolved, values, server_tree)
-    devices = build_population(resolved, problem, outputs, groups, values, senders, black, options)
+    options = _supply_server_options(settings, values, server_tree)
+    devices = build_population(settings, problem, outputs, groups, values, senders, black, options)
     steps = devices.steps_per_round(problem.private_indices.shape[1])
-    arguments = _factory_arguments(resolved, problem, values, steps, server_tree)
+    arguments = _factory_arguments(settings, problem, values, steps, server_tree)
     if "protocol" in entry.traits and settings.server_model:
         central = [groups[0]._replace(model=settings.server_model, size=1, view=WHOLE_INPUT)]
-        arguments["_server"] = build_population(resolved, problem, outputs, central, values, black=black)
+        arguments["_server"] = build_population(settings, problem, outputs, central, values, black=black)
     mixers = {}
-    if _exchanges_parameters(resolved):
-        specs = settings.parameter_mixing or settings.mixing, settings.parameter_compressor or settings.compressor
-        second = _build_mixer("parameters", *specs, settings, {**values, **values[entry.parameter_mixer]})
+    if _exchanges_parameters(settings):
+        second_values = {**values, "choco_step_size": values["parameter_choco_step_size"]}
+        specs = settings.parameter_mixing, settings.parameter_compressor
+        second = _build_mixer("parameters", *specs, settings, second_values)
         mixers["parameters"] = second
         arguments[entry.parameter_mixer] = senders.through(second)
     first = None
@@ -477,12 +436,12 @@ def build_algorithm(
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
-    if entry.averages or (_exchanges_parameters(resolved) and len(groups) == 1 and not settings.proxy):
+    if entry.averages or (_exchanges_parameters(settings) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(_average_model, devices, senders.honest)
     return built._replace(extras={**built.extras, **evaluated}, mixers=mixers)
 
 
-def _build_step_sizes(settings: Settings, name: str, initial: Any, steps: int = 1) -> optax.Schedule:
+def _build_step_sizes(settings: Record, name: str, initial: Any, steps: int = 1) -> optax.Schedule:
     """Build the schedule of `learning_rate` or `consensus_step_size`, as a function of a count of steps.
 
     A round has `steps` steps. The schedules of ddjax change once per round, and those of Optax in every step.
@@ -496,12 +455,11 @@ def _build_step_sizes(settings: Settings, name: str, initial: Any, steps: int = 
 
 
 def _factory_arguments(
-    resolved: ResolvedSettings, problem: Problem, values: Hyperparameters, steps: int, server_tree: ParameterTree | None
+    settings: Record, problem: Problem, values: Hyperparameters, steps: int, server_tree: ParameterTree | None
 ) -> dict[str, Any]:
     """Return the keyword arguments of the algorithm's factory that come from settings; a round has `steps` steps."""
-    entry, settings, _ = resolved
     arguments: dict[str, Any] = {}
-    for parameter, name in entry_parameters(entry, settings).items():
+    for parameter, name in entry_parameters(settings.entry, settings).items():
         value = _look_up(name, settings, values)
         if name == "reference_batch_size":
             value = min(value or math.inf, problem.reference.shape[0])
@@ -511,7 +469,7 @@ def _factory_arguments(
             value = _schedule_rates_by_round(settings, value, steps)
         elif name == "consensus_step_size":
             value = _build_step_sizes(settings, name, value)
-        elif name == "participation" and entry.samples_clients:
+        elif name == "participation" and settings.entry.samples_clients:
             value = servers.drawn_fraction(settings)
         elif name == "update_clipping_norm" and parameter == "aggregate":
             value = servers.build_clipping(settings)
@@ -524,7 +482,7 @@ def _factory_arguments(
     return arguments
 
 
-def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> optax.Schedule:
+def _schedule_rates_by_round(settings: Record, initial: Any, steps: int) -> optax.Schedule:
     """Return the learning rate with which the devices' optimizer begins each round; a round has `steps` steps."""
     if has_own_learning_rate(settings.optimizer):
         by_step = infer_learning_rate(OPTIMIZERS.parse(settings.optimizer).build(initial))
@@ -536,7 +494,7 @@ def _schedule_rates_by_round(settings: Settings, initial: Any, steps: int) -> op
 
 
 def build_configured_server_optimizer(
-    settings: Settings, values: Hyperparameters, tree: ParameterTree | None = None
+    settings: Record, values: Hyperparameters, tree: ParameterTree | None = None
 ) -> optax.GradientTransformation | None:
     """Build the optimizer that `server_optimizer` names, for parameters in `tree`; `None` if the setting is empty."""
     if not settings.server_optimizer:
@@ -546,10 +504,10 @@ def build_configured_server_optimizer(
 
 
 def _supply_server_options(
-    resolved: ResolvedSettings, values: Hyperparameters, server_tree: ParameterTree | None
+    settings: Record, values: Hyperparameters, server_tree: ParameterTree | None
 ) -> ServerOptions:
     """Build the features that `build_fedavg` applies although the algorithm's function has no parameters for them."""
-    settings, names = resolved.settings, resolved.entry.supplied
+    settings, names = settings, settings.entry.supplied
     return ServerOptions(
         servers.drawn_fraction(settings) if "participation" in names else 1.0,
         _build_compressor(settings.compressor) if "compressor" in names else None,

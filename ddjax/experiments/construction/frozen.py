@@ -20,11 +20,11 @@ from ddjax.models.build import Constructor
 from ddjax.models.flax.split import extract_params, make_abstract_module, widen_types
 from ddjax.models.frozen import FrozenParameters, Path, Predicate, join_path, list_parameters
 from ddjax.settings.functions import find_frozen_filters
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 
 
 def freeze_parameters(
-    settings: Settings, models: Mapping[Architecture, Constructor], weights: Mapping[str, Mapping[str, Any]]
+    settings: Record, models: Mapping[Architecture, Constructor], weights: Mapping[str, Mapping[str, Any]]
 ) -> dict[Architecture, FrozenParameters]:
     """Return the frozen parameters of each architecture that has some.
 
@@ -70,9 +70,7 @@ def _select(part: str, predicate: Predicate, parameters: Mapping[Path, nnx.Varia
         ) from error
 
 
-def _fix_values(
-    settings: Settings, model: Constructor, names: set[str], weights: Mapping[str, Any]
-) -> FrozenParameters:
+def _fix_values(settings: Record, model: Constructor, names: set[str], weights: Mapping[str, Any]) -> FrozenParameters:
     loaded = names & weights.keys()
     drawn = sorted(names - loaded)
 

@@ -27,6 +27,7 @@ from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers, bu
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.data.reference_set import ReferenceSet
+from ddjax.data.references import choose_reference_size
 from ddjax.data.sharing import digest_shared_path
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
@@ -45,14 +46,9 @@ from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects, partition_spec
 from ddjax.settings.fields import builtin_fields
-from ddjax.settings.resolution import (
-    ResolvedSettings,
-    list_further_data_settings,
-    needs_reference,
-    required_datasets,
-    resolve_settings,
-)
-from ddjax.settings.settings import ObjectiveSettings, Settings, select_fields
+from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
+from ddjax.settings.settings import Settings, select_fields
+from ddjax.settings.usage import list_further_data_settings, needs_reference, required_datasets
 from ddjax.text.commands import command_invocation
 from ddjax.types import Problem
 
@@ -75,7 +71,7 @@ class DeviceGroup(NamedTuple):
     customization: Customization = Customization()
 
 
-def device_groups(settings: Settings, facts: Mapping[str, Any] | None = None) -> list[DeviceGroup]:
+def device_groups(settings: Record, facts: Mapping[str, Any] | None = None) -> list[DeviceGroup]:
     """Group the devices by their model and by their feature view, the subset of input columns that they see.
 
     If the metadata `facts` say that the inputs stem from several encoders, the features of each are a view.
@@ -105,7 +101,7 @@ def device_groups(settings: Settings, facts: Mapping[str, Any] | None = None) ->
     return groups
 
 
-def group_labels(settings: Settings, facts: Mapping[str, Any] | None = None) -> list[str]:
+def group_labels(settings: Record, facts: Mapping[str, Any] | None = None) -> list[str]:
     """Return the names of the groups of devices for tables and console output."""
     groups = device_groups(settings, facts)
     if encoders := [*list_encoders(facts["inputs"] if facts else {})]:
@@ -115,19 +111,21 @@ def group_labels(settings: Settings, facts: Mapping[str, Any] | None = None) -> 
     return [group.model for group in groups]
 
 
-def count_all_devices(settings: Settings) -> int:
+def count_all_devices(settings: Record) -> int:
     """Count all devices that hold examples, including the new devices that join after training."""
     return settings.devices + count_new_devices(settings.new_devices, settings.devices)
 
 
-def training_examples(settings: Settings) -> int:
+def training_examples(settings: Record) -> int:
     """Return the number of training examples to generate for a synthetic dataset."""
     private = count_all_devices(settings) * (settings.examples_per_device or 100)
-    examples = private + settings.reference_size if settings.reference_size else private * 4 // 3 + 1
+    examples = private * 4 // 3 + 1  # of which a quarter is the default reference set
+    if settings.reference_size not in (0, choose_reference_size(examples)):
+        examples = private + settings.reference_size
     return examples + settings.validation_examples
 
 
-def _model_names(settings: Settings) -> list[str]:
+def _model_names(settings: Record) -> list[str]:
     """Return the names of the models that devices have."""
     names = [partition_spec(group)[0] for group in settings.models.split("+")]
     return [*dict.fromkeys([*names, *filter(None, [settings.proxy, settings.server_model])])]
@@ -141,7 +139,7 @@ def _tokenizer_name(model: str) -> str:
     return model if is_pretrained(model) and load_pretrained(model).kind == "texts" else ""
 
 
-def tokenizer_names(settings: Settings) -> list[str]:
+def tokenizer_names(settings: Record) -> list[str]:
     """Return the distinct tokenizers of the devices' models, in the order of their token columns in the inputs.
 
     A tokenizer is named after its pretrained model. An empty string stands for the built-in tokenizer.
@@ -149,7 +147,7 @@ def tokenizer_names(settings: Settings) -> list[str]:
     return [*dict.fromkeys(map(_tokenizer_name, _model_names(settings)))]
 
 
-def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str) -> data.Dataset:
+def _adapt_to_pretrained(settings: Record, dataset: data.Dataset, source: str) -> data.Dataset:
     """Tokenize texts with the pretrained models' tokenizers; reject data that a pretrained model cannot read."""
     names = [name for name in _model_names(settings) if is_pretrained(name)]
     for name in names:
@@ -172,7 +170,7 @@ def _adapt_to_pretrained(settings: Settings, dataset: data.Dataset, source: str)
     return apply_tokenizers(dataset, readers, settings.max_length)
 
 
-def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+def _adapt_to_embeddings(settings: Record, dataset: data.Dataset) -> data.Dataset:
     """Treat integers `[M, L]` as token ids if every model has an embedding."""
     x = dataset.x_train
     if dataset.tokens or x.ndim != 2 or x.dtype.kind not in "iu" or settings.standardize:
@@ -189,7 +187,7 @@ def _adapt_to_embeddings(settings: Settings, dataset: data.Dataset) -> data.Data
     )
 
 
-def _are_users_jax_models(settings: Settings) -> bool:
+def _are_users_jax_models(settings: Record) -> bool:
     return all(is_users_jax_model(MODELS[name]) for name in _model_names(settings))
 
 
@@ -201,20 +199,20 @@ def _count_token_ids(model: str, dataset: data.Dataset) -> int:
     )
 
 
-def _inherit_scaling(settings: Settings, dataset: data.Dataset) -> Scaling | None:
+def _inherit_scaling(settings: Record, dataset: data.Dataset) -> Scaling | None:
     """Return the scaling of the inputs that the files of `weights` record, unless the user has chosen another one."""
     if settings.standardize or dataset.tokens or dataset.source.keys() & {INPUT_FIELDS, MATRIX}:
         return None
     return read_scaling(list_weight_paths(settings), dataset.x_train.shape[1:])
 
 
-def list_weight_paths(settings: Settings) -> list[str]:
+def list_weight_paths(settings: Record) -> list[str]:
     """Return the files of the setting `weights`, without the weights that were passed as arrays."""
     arrays = {named.entry.name for named in bound_objects(settings.weights)}
     return [path for path in weight_files(settings.values()).values() if path not in arrays] if settings.weights else []
 
 
-def _choose_scaling(settings: Settings, dataset: data.Dataset) -> tuple[str, list[str]]:
+def _choose_scaling(settings: Record, dataset: data.Dataset) -> tuple[str, list[str]]:
     """Return the value of `standardize` for a run, and a note if a user's model has determined it."""
     if settings.standardize or dataset.tokens or INPUT_FIELDS in dataset.source:
         return settings.standardize, []
@@ -233,12 +231,12 @@ def _choose_scaling(settings: Settings, dataset: data.Dataset) -> tuple[str, lis
     return "pixels" if pixels else "none", [note]
 
 
-def find_signal_model(settings: Settings) -> str:
+def find_signal_model(settings: Record) -> str:
     """Return the name of a model that takes its inputs for signals `[channels, length]`; empty if there is none."""
     return next((name for name in _model_names(settings) if inspect_model(name).reads_signals), "")
 
 
-def _check_image_settings(settings: Settings, dataset: data.Dataset) -> None:
+def _check_image_settings(settings: Record, dataset: data.Dataset) -> None:
     """Raise `InputError` if a setting would shift, flip or rotate signals; square inputs may be images."""
     shape = dataset.x_train.shape[1:]
     are_signals = "signals" in dataset.source
@@ -264,7 +262,7 @@ def read_options(flags: Mapping[str, Any]) -> data.ReadOptions:
     return data.ReadOptions(**attributes, owner_key=owner)
 
 
-def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = None) -> data.Dataset:
+def load_device_dataset(settings: Record) -> data.Dataset:
     """Load the dataset of the devices; raise `InputError` if it cannot be read."""
     attributes = {
         name: getattr(settings, name) for name in data.ReadOptions._fields if name in builtin_fields(Settings)
@@ -285,12 +283,12 @@ def load_device_dataset(settings: Settings, resolved: ResolvedSettings | None = 
     if settings.loss_function:
         attributes |= _read_for_own_loss(settings)
     options = data.ReadOptions(**attributes)
-    dataset = load_sparse_or_dense(settings, resolved or resolve_settings(settings), options)
+    dataset = load_sparse_or_dense(settings, options)
     key = _adapt_dataset, ObjectKey(dataset), _identify_models(settings), options.is_private
     return compute_once(key, lambda: _adapt_dataset(settings, dataset))
 
 
-def _list_trained_image_sizes(settings: Settings) -> list[int]:
+def _list_trained_image_sizes(settings: Record) -> list[int]:
     """List the sizes of the images on which the models were pretrained; ImageNet's is assumed for a user's CNN."""
     sizes = []
     for name in _model_names(settings):
@@ -302,14 +300,14 @@ def _list_trained_image_sizes(settings: Settings) -> list[int]:
     return sizes
 
 
-def _reads_whole_texts(settings: Settings) -> bool:
+def _reads_whole_texts(settings: Record) -> bool:
     names = _model_names(settings)
     if any(map(is_pretrained, names)) or privacy_level(settings):
         return False
     return all(MODELS[name].bag_of_words for name in names)
 
 
-def _read_for_own_loss(settings: Settings) -> dict[str, Any]:
+def _read_for_own_loss(settings: Record) -> dict[str, Any]:
     """Return the options with which the data of a user's loss are read."""
     if settings.task == NEXT_TOKEN:
         raise InputError(
@@ -320,7 +318,7 @@ def _read_for_own_loss(settings: Settings) -> dict[str, Any]:
     return {"as_given": True, "task": settings.task if takes_task else ""}
 
 
-def _find_named_task(settings: Settings) -> str:
+def _find_named_task(settings: Record) -> str:
     """Return the task that the name of a model stands for, such as regression for `least_squares`; else empty."""
     return max(
         LINEAR_MODELS[name] if name in LINEAR_MODELS and MODELS.is_builtin(name) else ""
@@ -328,7 +326,7 @@ def _find_named_task(settings: Settings) -> str:
     )
 
 
-def _compare_with_named_task(settings: Settings, task: str) -> list[str]:
+def _compare_with_named_task(settings: Record, task: str) -> list[str]:
     """Return a note if the data give a model another loss than its name says; in a study, raise `InputError`."""
     if (named := _find_named_task(settings)) in ("", task) or settings.loss_function:
         return []
@@ -338,12 +336,12 @@ def _compare_with_named_task(settings: Settings, task: str) -> list[str]:
     return [f"{text}, so the model is trained with the loss of {task}"]
 
 
-def _identify_models(settings: Settings) -> tuple:
+def _identify_models(settings: Record) -> tuple:
     """Return the settings by which a dataset is adapted to the models, or is refused for them."""
     return *_model_names(settings), settings.standardize, settings.reference_dataset, settings.proxy, settings.weights
 
 
-def _adapt_dataset(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+def _adapt_dataset(settings: Record, dataset: data.Dataset) -> data.Dataset:
     dataset = _adapt_to_embeddings(settings, dataset)
     if PADDED_NOTE in dataset.notes and not dataset.tokens:
         raise InputError(
@@ -358,14 +356,14 @@ def _adapt_dataset(settings: Settings, dataset: data.Dataset) -> data.Dataset:
     return dataset._replace(raw=None)  # large, and of no further use
 
 
-def privacy_level(settings: Settings) -> str:
+def privacy_level(settings: Record) -> str:
     """Return what the differential privacy of a run protects: a `client`, an `example`, or nothing if empty."""
     if settings.client_epsilon:
         return "client"
     return "example" if settings.epsilon else ""
 
 
-def _hide_texts(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+def _hide_texts(settings: Record, dataset: data.Dataset) -> data.Dataset:
     """Keep the training texts from determining the length of the inputs, and the words that name hashed tokens."""
     if dataset.next_token and dataset.raw and "tokenizer" not in dataset.source:
         is_test_public = not dataset.owners and settings.evaluate_on != "training"
@@ -383,7 +381,7 @@ def _hide_texts(settings: Settings, dataset: data.Dataset) -> data.Dataset:
     return dataset._replace(x_train=pad(dataset.x_train), x_test=pad(dataset.x_test))
 
 
-def _cut_token_ids(settings: Settings, dataset: data.Dataset) -> data.Dataset:
+def _cut_token_ids(settings: Record, dataset: data.Dataset) -> data.Dataset:
     """Apply `max_length` to data that came as token ids; the readers have cut texts already."""
     if not dataset.tokens:
         raise InputError(f"--max_length is for texts and token ids, but {settings.dataset} has other inputs")
@@ -398,7 +396,7 @@ def _cut_token_ids(settings: Settings, dataset: data.Dataset) -> data.Dataset:
     return dataset._replace(x_train=x_train, x_test=x_test)
 
 
-def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> data.Dataset | None:
+def load_reference(settings: Record, dataset: data.Dataset | None = None) -> data.Dataset | None:
     """Load the separate dataset from which the reference set is drawn.
 
     The result is `None` if the reference set is noise or comes from the devices' own dataset. The loaded inputs get the
@@ -419,7 +417,7 @@ def load_reference(settings: Settings, dataset: data.Dataset | None = None) -> d
     return compute_once(key, lambda: _read_reference(settings, dataset, attributes))
 
 
-def _read_reference(settings: Settings, dataset: data.Dataset, attributes: dict[str, Any]) -> data.Dataset:
+def _read_reference(settings: Record, dataset: data.Dataset, attributes: dict[str, Any]) -> data.Dataset:
     reference = read_reference(settings.reference_dataset, dataset, **attributes)
     reference = reference if dataset.keeps_inputs else _adapt_to_embeddings(settings, reference)
     # Otherwise, `draw_external_reference` appends the id 0.
@@ -430,10 +428,9 @@ def _read_reference(settings: Settings, dataset: data.Dataset, attributes: dict[
 
 
 def prepare_inputs(
-    settings: Settings,
+    settings: Record,
     topology: Topology,
     shards: int,
-    resolved: ResolvedSettings | None = None,
     keeps_labels: bool = False,
 ) -> data.Prepared:
     """Load the data of an experiment, and divide them among its devices; add the digests of the data to the metadata.
@@ -443,8 +440,7 @@ def prepare_inputs(
     Raises:
       InputError: the data cannot be read or divided, or a setting does not suit the task.
     """
-    resolved = resolved or resolve_settings(settings)
-    dataset = load_device_dataset(settings, resolved)
+    dataset = load_device_dataset(settings)
     reference = load_reference(settings, dataset)
     dataset = place_owners(dataset, topology.nodes)
     if not (dataset.as_given or dataset.keeps_inputs):
@@ -469,14 +465,14 @@ def prepare_inputs(
             notes = ["the inputs are scaled as in the training of the loaded weights; --standardize changes this"]
     if MATRIX in dataset.source:  # the inputs are row numbers
         choices["standardize"] = "none"
-    needs_labels = "reference_labels" in resolved.entry.traits
+    needs_labels = "reference_labels" in settings.entry.traits
     if needs_labels and settings.reference_dataset not in ("", "none"):
         raise InputError(
             f"{settings.algorithm} needs the labels of the reference set, which ddjax keeps only if it takes that set "
             "from the training data; leave out --reference_dataset"
         )
     choices |= {
-        "reference_source": settings.reference_dataset if "reference_dataset" in resolved.used else "",
+        "reference_source": settings.reference_dataset if "reference_dataset" in settings.used else "",
         "reference_dataset": reference,
         "reference_classes": tuple(filter(None, settings.reference_classes.split("+"))),
         "reference_labels": settings.pretraining_steps > 0 or needs_labels or keeps_labels,
@@ -488,7 +484,7 @@ def prepare_inputs(
     try:
         problem, metadata = _divide_dataset(dataset, topology, choices)
     except NoReferenceError:
-        if needs_reference(resolved.entry, settings):
+        if needs_reference(settings.entry, settings):
             raise
         problem, metadata = _divide_dataset(dataset, topology, choices | {"reference_source": "none"})
     if dataset.next_token:
@@ -505,7 +501,7 @@ def prepare_inputs(
         shares = [group.view.measure_share(problem.x.shape[1:]) for group in groups for _ in range(group.size)]
         raw_bytes = (reference or dataset).source.get("feature_extractor", {}).get("raw_bytes", 0)
         reference_set = dataclasses.replace(reference_set, shares=np.array(shares), raw_bytes=raw_bytes)
-    if settings.reference_bits and "reference_bits" in resolved.used:
+    if settings.reference_bits and "reference_bits" in settings.used:
         reference_set = reference_set.round(settings.reference_bits)
     problem = reference_set.problem
     metadata["reference"] |= reference_set.describe()
@@ -530,7 +526,7 @@ def _divide_dataset(dataset: data.Dataset, topology: Topology, choices: dict[str
     return data.Prepared(problem._replace(network=as_network(topology.network)), metadata.copy())
 
 
-def _check_largest_id(settings: Settings, dataset: data.Dataset, reference: data.Dataset | None) -> None:
+def _check_largest_id(settings: Record, dataset: data.Dataset, reference: data.Dataset | None) -> None:
     """Raise `InputError` if the embedding of a PyTorch model has no row for some token id."""
     readers = tokenizer_names(settings)
     if "" not in readers:
@@ -550,7 +546,7 @@ def digest_inputs(dataset: data.Dataset, reference: data.Dataset | None, topolog
     return f"data {digest}, graph {data.digest_arrays(arrays)}"
 
 
-def file_digests(settings: Settings) -> dict[str, str]:
+def file_digests(settings: Record) -> dict[str, str]:
     """Return path → digest, for each file that holds data, a graph, a hardware profile or model weights."""
     paths: list[str | Path] = [*graph_files(settings.topology), *auxiliary_files(settings.values())]
     for spec in required_datasets(settings):
@@ -608,7 +604,7 @@ def weight_files(flags: Mapping[str, Any]) -> dict[str, str]:
     return {names[0]: start} if start else dict(zip(parts[::2], parts[1::2], strict=True))
 
 
-def read_weights(settings: Settings) -> dict[str, dict[str, Any]]:
+def read_weights(settings: Record) -> dict[str, dict[str, Any]]:
     """Read the weights of each model for which `--weights` names a file (see `load_weights`) or arrays."""
     if settings.feature_views > 1:
         raise InputError("--weights are for models that see all features, but --feature_views gives each a part")
@@ -620,7 +616,7 @@ def read_weights(settings: Settings) -> dict[str, dict[str, Any]]:
     }
 
 
-def check_task(settings: Settings, problem: Problem, has_logits: bool = False) -> None:
+def check_task(settings: Record, problem: Problem, has_logits: bool = False) -> None:
     """Raise `InputError` if a classification-only setting differs from its default although the task is another one.
 
     `has_logits` says that the models of a user's own task return logits.
@@ -637,5 +633,5 @@ def check_task(settings: Settings, problem: Problem, has_logits: bool = False) -
         )
     for name in ("target_accuracy",) if has_logits else FOR_CLASSES:
         value = getattr(settings, name)
-        if value != getattr(Settings, name):
+        if value != DEFAULTS[name]:
             raise InputError(f"--{name}={value} is only for classification, but {reason}; leave this flag out")

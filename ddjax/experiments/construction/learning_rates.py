@@ -3,9 +3,6 @@
 In regression, all algorithms get the same default learning rate, which follows from the initial Jacobian on the whole
 training set. Units and scales differ between datasets, and algorithms must stay comparable. Only a constant
 distillation weight gets a smaller rate.
-
-In regression, Polyak's limit is halved only at the default learning rate, whether the limit is given or not. A given
-rate keeps its results, and a sweep gives a default limit and a given limit of 1 the same name.
 """
 
 import dataclasses
@@ -24,8 +21,7 @@ from ddjax.experiments.construction.customization import Customization
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.learning.optimizer_kinds import find_customary_rate, measure_momentum
 from ddjax.learning.step_size import estimate_curvatures, is_estimable
-from ddjax.settings.resolution import ResolvedSettings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 from ddjax.types import Problem
 
 # These numbers were selected on validation data.
@@ -34,7 +30,6 @@ _CIFAR_SIZE = 32 * 32 * 3
 _REGRESSION_SHARE = 0.15  # of the largest stable rate at initialization, because the curvature grows during training
 _NOMINAL_FULL_BATCH = 16  # stands in for the examples of a device, on which the rate must not depend
 _SAMPLE = 256  # inputs whose norms are measured
-_REGRESSION_LIMIT = 0.5  # unlike probabilities, targets are unbounded, and can oscillate under the full limit
 
 
 class DefaultRate(NamedTuple):
@@ -42,18 +37,16 @@ class DefaultRate(NamedTuple):
 
     Attributes:
       rate: `η`.
-      note: sentence that tells the user why the rate is smaller than usual; otherwise empty.
-      limit_factor: factor by which Polyak's limit is tightened at this rate.
-      constant_weight_rate: the rate that the run would get without that limit; `None` unless it is tightened.
+      reason: why the run has this rate.
+      constant_weight_rate: the rate that a regression with the Polyak limit would get without it; otherwise `None`.
     """
 
     rate: float
-    note: str = ""
-    limit_factor: float = 1.0
+    reason: str = "this is the default for SGD"
     constant_weight_rate: float | None = None
 
 
-def find_training_inputs(problem: Problem, settings: Settings) -> Any:
+def find_training_inputs(problem: Problem, settings: Record) -> Any:
     """Return the preprocessed inputs `[M, …]` of the whole training set, whichever of them the devices hold.
 
     With a feature shift, or with new devices, whose examples must not affect training, these are the private inputs.
@@ -67,7 +60,7 @@ def find_training_inputs(problem: Problem, settings: Settings) -> Any:
 
 
 def choose_learning_rate(
-    resolved: ResolvedSettings,
+    settings: Record,
     problem: Problem,
     inputs: Any,
     facts: Metadata,
@@ -82,26 +75,12 @@ def choose_learning_rate(
     Raises:
       InputError: the rate would depend on private inputs in a run with differential privacy.
     """
-    default = _derive_rate(resolved, problem, inputs, facts, custom, build_population)
-    recorded = resolved.settings.resumed_rate  # another processor may round the estimates differently
-    return default._replace(rate=recorded, note="") if recorded and recorded != default.rate else default
-
-
-def _derive_rate(
-    resolved: ResolvedSettings,
-    problem: Problem,
-    inputs: Any,
-    facts: Metadata,
-    custom: Customization,
-    build_population: Callable[[], Population],
-) -> DefaultRate:
-    _, settings, used = resolved
+    used = settings.used
     is_private = settings.epsilon or settings.client_epsilon
-    if "optimizer" in used:
-        if "learning_rate" not in used:
-            return DefaultRate(SGD_RATE)
-        if rate := find_customary_rate(settings.optimizer, lambda: build_population().shapes[0].optimizer):
-            return DefaultRate(rate)
+    if "optimizer" in used and (
+        rate := find_customary_rate(settings.optimizer, lambda: build_population().shapes[0].optimizer)
+    ):
+        return DefaultRate(rate, "this is the customary rate of the optimizer")
     # The curvature of a user's loss is unknown, so only the distillation of plain values limits its rate.
     distills_values = {"learning_rate", "distillation_weight"} <= used and not custom.has_logits
     if infer_task(problem.y) is not CLASSIFICATION and (distills_values or not custom.loss):
@@ -112,7 +91,7 @@ def _derive_rate(
             )
         population = build_population()
         if not custom.loss or is_estimable(population, problem):
-            return _choose_for_regression(resolved, problem, inputs, population)
+            return _choose_for_regression(settings, problem, inputs, population)
     shape = facts["inputs"]["shape"]
     if math.prod(shape) <= _CIFAR_SIZE:
         return DefaultRate(SGD_RATE)
@@ -147,15 +126,11 @@ def _choose_by_norm(shape: list[int], power: float, build_population: Callable[[
     # The curvature is proportional to the squared norm. At CIFAR's, 0.05 is barely stable, so a margin is phased in.
     margin = min(ratio, 4)
     rate = _round_rate(SGD_RATE / (ratio * margin))
-    return DefaultRate(
-        rate, f"the default learning rate is {rate:g}, because an input has {math.prod(shape):,} numbers"
-    )
+    return DefaultRate(rate, f"an input has {math.prod(shape):,} numbers")
 
 
-def _choose_for_regression(
-    resolved: ResolvedSettings, problem: Problem, inputs: Any, population: Population
-) -> DefaultRate:
-    _, settings, used = resolved
+def _choose_for_regression(settings: Record, problem: Problem, inputs: Any, population: Population) -> DefaultRate:
+    used = settings.used
     # Only a constant weight makes a reference set from another source matter.
     is_foreign = settings.reference_dataset and "distillation_weight" in used and not settings.polyak_limit
     reference = problem.reference if is_foreign else inputs[1 :: len(inputs) // _SAMPLE + 1]
@@ -168,17 +143,17 @@ def _choose_for_regression(
     # A step overshoots on an example if η ‖J‖² > B.
     tolerated = settings.batch_size or _NOMINAL_FULL_BATCH
     safe = _round_rate(damping * tolerated / max(curvature.outlier for curvature in curvatures))
-    common = _lower_rate(DefaultRate(usual), safe, "outliers among the inputs")
+    common = _lower_rate(DefaultRate(usual, "it suits the curvature of the loss"), safe, "outliers among the inputs")
     constant = _lower_rate(common, cautious, f"the constant distillation weight {settings.distillation_weight:g}")
     if "polyak_limit" in used and settings.polyak_limit:
-        return common._replace(limit_factor=_REGRESSION_LIMIT, constant_weight_rate=constant.rate)
+        return common._replace(constant_weight_rate=constant.rate)
     return constant if "distillation_weight" in used else common
 
 
 def _lower_rate(default: DefaultRate, limit: float, cause: str) -> DefaultRate:
     if default.rate <= limit:
         return default
-    return DefaultRate(limit, f"the default learning rate is {limit:g} instead of {default.rate:g}, because of {cause}")
+    return DefaultRate(limit, f"{default.rate:g} would be unstable with {cause}")
 
 
 def _round_rate(rate: float) -> float:

@@ -11,8 +11,8 @@ from ddjax.backend.strategies import estimate_sequential_saving
 from ddjax.experiments.construction.timing import count_device_flops
 from ddjax.learning import Population
 from ddjax.learning.population import find_training_chunk
-from ddjax.settings.resolution import ResolvedSettings, count_senders
-from ddjax.settings.settings import Settings
+from ddjax.settings.checks import count_senders
+from ddjax.settings.record import Record
 from ddjax.types import Problem
 
 # Operations per round that repay a core's exchanges with the others: about one step of 40 linear models on MNIST.
@@ -20,7 +20,7 @@ _FLOPS_PER_CORE = 2e7
 _FLOPS_PER_PARAMETER = 16  # the time for sending and averaging a parameter, which dominates for embeddings
 
 
-def choose_mesh(mesh: Mesh | None, settings: Settings, is_pooled: bool) -> Mesh:
+def choose_mesh(mesh: Mesh | None, settings: Record, is_pooled: bool) -> Mesh:
     """Return the given `mesh` or all accelerators, but on a CPU at most one host device per simulated device."""
     if settings.debug:
         return sharding.make_device_mesh(jax.local_devices()[:1])
@@ -31,26 +31,24 @@ def choose_mesh(mesh: Mesh | None, settings: Settings, is_pooled: bool) -> Mesh:
 
 
 def fit_mesh_to_work(
-    mesh: Mesh, resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]
+    mesh: Mesh, settings: Record, problem: Problem, build_population: Callable[[], Population]
 ) -> Mesh:
     """Drop the host devices that a round cannot keep busy, unless the user has chosen their number."""
-    if mesh.size == 1 or not _is_one_cpu(mesh) or resolved.settings.host_devices:
+    if mesh.size == 1 or not _is_one_cpu(mesh) or settings.host_devices:
         return mesh
-    return _keep_first(mesh, count_useful_cores(resolved, problem, build_population))
+    return _keep_first(mesh, count_useful_cores(settings, problem, build_population))
 
 
-def count_training_devices(resolved: ResolvedSettings) -> int:
+def count_training_devices(settings: Record) -> int:
     """Return the number of devices whose local training a round computes."""
-    _, settings, used = resolved
-    samples_clients = settings.sampled_fraction < 1 or "concurrency" in used
-    return count_senders(resolved) if samples_clients else settings.devices
+    samples_clients = settings.sampled_fraction < 1 or "concurrency" in settings.used
+    return count_senders(settings) if samples_clients else settings.devices
 
 
 def is_faster_in_sequence(
-    mesh: jax.sharding.Mesh, resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]
+    mesh: jax.sharding.Mesh, settings: Record, problem: Problem, build_population: Callable[[], Population]
 ) -> bool:
     """Return whether the devices' numbers of steps differ so much that a CPU should train one device at a time."""
-    settings = resolved.settings
     if mesh.devices.flat[0].platform != "cpu" or not (settings.local_epochs and settings.batch_size):
         return False
     steps = np.ceil(np.asarray(problem.private_counts) / settings.batch_size)
@@ -58,18 +56,18 @@ def is_faster_in_sequence(
     saving = 0.0
     for group, parameters in zip(population.groups, population.parameter_counts(), strict=True):
         group_steps, steps = np.split(steps, [group.size])
-        chunk = min(find_training_chunk(population, group) or group.size, count_training_devices(resolved))
+        chunk = min(find_training_chunk(population, group) or group.size, count_training_devices(settings))
         saving += estimate_sequential_saving(group_steps.tolist(), chunk, parameters, settings.batch_size)
     return saving > 0
 
 
-def count_useful_cores(resolved: ResolvedSettings, problem: Problem, build_population: Callable[[], Population]) -> int:
+def count_useful_cores(settings: Record, problem: Problem, build_population: Callable[[], Population]) -> int:
     """Return the largest number of cores that a round keeps busy."""
-    clients = count_training_devices(resolved)
-    if clients == resolved.settings.devices:
+    clients = count_training_devices(settings)
+    if clients == settings.devices:
         return clients
     population = build_population()
-    step_flops, *_ = count_device_flops(resolved, problem, population)
+    step_flops, *_ = count_device_flops(settings, problem, population)
     steps = population.steps_per_round(np.asarray(problem.private_counts))
     flops = np.mean(steps * step_flops) + _FLOPS_PER_PARAMETER * max(population.parameter_counts())
     return int(np.clip(clients * flops / _FLOPS_PER_CORE, 1, clients))

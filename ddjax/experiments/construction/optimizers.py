@@ -28,7 +28,7 @@ from ddjax.learning.pure_model import optimizer_steps
 from ddjax.models.build import Constructor
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.schedules import is_complete_schedule
-from ddjax.settings.resolution import ResolvedSettings
+from ddjax.settings.record import Record
 from ddjax.types import Algorithm, Learner, Problem
 
 # State of an optimizer whose update takes several steps → its field that is 0 after a complete update.
@@ -36,14 +36,15 @@ _CYCLES = {optax.MultiStepsState: "mini_step", optax.ApplyEvery: "count", optax.
 
 
 def fit_parameter_trees(
-    resolved: ResolvedSettings,
+    settings: Record,
     values: factory.Hyperparameters,
     build_models: Callable[[], Mapping[Architecture, Constructor]],
 ) -> tuple[tuple[tuple[tuple[str, Architecture], ParameterTree], ...], list[str]]:
     """Return `Customization.trees` for the user's optimizers, and notes on their masks."""
-    settings, trees, notes = resolved.settings, {}, []
+    trees = {}
+    notes = []
     for setting in ("optimizer", "server_optimizer"):
-        if not _is_users(resolved, setting):
+        if not _is_users(settings, setting):
             continue
         with _refusing(setting):
             optimizer: Any = (
@@ -60,47 +61,48 @@ def fit_parameter_trees(
 
 
 def check_steps(
-    resolved: ResolvedSettings,
+    settings: Record,
     values: factory.Hyperparameters,
     build_population: Callable[[], Population],
     trees: Mapping[tuple[str, Architecture], ParameterTree],
 ) -> None:
     """Raise `InputError` if a user's optimizer cannot take a step, for example because it needs the loss."""
-    if _is_users(resolved, "optimizer"):
+    if _is_users(settings, "optimizer"):
         with _refusing("optimizer"):
             for group in build_population().groups:
                 _trace_step(group.learner, group.learner.restart, group.learner.update)
-            if has_own_learning_rate(name := resolved.settings.optimizer) and "learning_rate" in resolved.entry.taken:
+            if has_own_learning_rate(name := settings.optimizer) and "learning_rate" in settings.entry.taken:
                 jax.eval_shape(infer_learning_rate(OPTIMIZERS.parse(name).build(1.0)), 0)
-    if _is_users(resolved, "server_optimizer"):
+    if _is_users(settings, "server_optimizer"):
         learner = build_population().groups[0].learner
         with _refusing("server_optimizer"):
             tree = next((tree for (setting, _), tree in trees.items() if setting == "server_optimizer"), None)
-            optimizer: Any = factory.build_configured_server_optimizer(resolved.settings, values, tree)
+            optimizer: Any = factory.build_configured_server_optimizer(settings, values, tree)
             _trace_step(learner, *optimizer_steps(optimizer, learner.trained))
 
 
 def check_state(
-    resolved: ResolvedSettings,
+    settings: Record,
     population: Population,
     problem: Problem,
-    build_algorithm: Callable[[ResolvedSettings], Algorithm],
+    build_algorithm: Callable[[Record], Algorithm],
 ) -> list[str]:
     """Check that the algorithm suits what a user's optimizer keeps between steps, and return notes on the optimizer.
 
     Raises:
       InputError: the algorithm would break the optimizer's schedule, or its accumulation of gradients.
     """
-    if not _is_users(resolved, "optimizer"):
+    if not _is_users(settings, "optimizer"):
         return []
-    settings, state, notes = resolved.settings, population.shapes[0].optimizer, []
+    state = population.shapes[0].optimizer
+    notes = []
     if find_states(state, optax.AddNoiseState):
         notes.append("the optimizer adds the same noise on all devices; --gradient_noise adds independent noise")
     cycles = find_states(state, *_CYCLES)
     skipping = find_states(state, optax.MultiStepsState, *SKIPPING)
     varies = settings.learning_rate_schedule != "constant" or settings.learning_rate_warmup > 0
     counts_steps = has_own_learning_rate(settings.optimizer) or is_complete_schedule(settings.learning_rate_schedule)
-    if cycles and "learning_rate" in resolved.entry.taken:
+    if cycles and "learning_rate" in settings.entry.taken:
         raise InputError(
             f"the formulas of {settings.algorithm} need an update in every step, but {_name(cycles[0])} takes several "
             "steps for one; use a larger --batch_size instead"
@@ -110,7 +112,7 @@ def check_state(
     scheduled = [*filter(_has_schedule, skipping)] if counts_steps else []
     is_contributed = any(".contrib." in type(part).__module__ for part in find_states(state, tuple))
     own_count = not _has_schedule(state) and (varies or is_contributed)
-    if not (cycles or scheduled or own_count) or not _restarts_optimizer(resolved, problem, build_algorithm):
+    if not (cycles or scheduled or own_count) or not _restarts_optimizer(settings, problem, build_algorithm):
         return notes
     start = f"{settings.algorithm} restarts the optimizer in each round"
     if scheduled:
@@ -130,8 +132,8 @@ def check_state(
     return notes
 
 
-def _is_users(resolved: ResolvedSettings, setting: str) -> bool:
-    return setting in resolved.used and not OPTIMIZERS.is_builtin(getattr(resolved.settings, setting).partition(":")[0])
+def _is_users(settings: Record, setting: str) -> bool:
+    return setting in settings.used and not OPTIMIZERS.is_builtin(getattr(settings, setting).partition(":")[0])
 
 
 @contextlib.contextmanager
@@ -168,11 +170,9 @@ def _completes_update(learner: Learner, steps: int) -> bool:
     return not any(count())
 
 
-def _restarts_optimizer(
-    resolved: ResolvedSettings, problem: Problem, build_algorithm: Callable[[ResolvedSettings], Algorithm]
-) -> bool:
+def _restarts_optimizer(settings: Record, problem: Problem, build_algorithm: Callable[[Record], Algorithm]) -> bool:
     """Return whether a round of the algorithm calls the optimizer's `init`."""
-    spec = resolved.settings.optimizer
+    spec = settings.optimizer
     calls = list[None]()
     entry = OPTIMIZERS.parse(spec).entry
 
@@ -186,7 +186,7 @@ def _restarts_optimizer(
         return optax.GradientTransformation(init, optimizer.update)
 
     watched = BoundSpec(spec, [NamedObject(OPTIMIZERS, dataclasses.replace(entry, build=build))])
-    algorithm = build_algorithm(resolved._replace(settings=dataclasses.replace(resolved.settings, optimizer=watched)))
+    algorithm = build_algorithm(dataclasses.replace(settings, optimizer=watched))
     key = jax.random.key(0)
     state = jax.eval_shape(algorithm.init, key, problem)
     calls.clear()

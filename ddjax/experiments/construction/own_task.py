@@ -35,13 +35,13 @@ from ddjax.models.flax.examination import TRACED_BATCH, format_arrays
 from ddjax.models.packing import Packing
 from ddjax.settings.functions import find_loss, find_metrics
 from ddjax.settings.measurements import MEASUREMENTS
-from ddjax.settings.resolution import learns_from_reference, resolve_settings
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import DEFAULTS, Record
+from ddjax.settings.usage import learns_from_reference
 from ddjax.types import Problem, working_dtype
 
 
 def attach_own_task(
-    settings: Settings, problem: Problem, facts: Any, build_models: Callable[[Customization], list[Constructor]]
+    settings: Record, problem: Problem, facts: Any, build_models: Callable[[Customization], list[Constructor]]
 ) -> tuple[Problem, Customization]:
     """Attach the user's loss and metrics, and record in the metadata `facts` how the models' outputs are understood.
 
@@ -90,7 +90,7 @@ def attach_own_task(
     if settings.personal_steps and main and main.is_joint:
         raise InputError("--personal_steps needs a main score that treats each example alone; leave it out")
     custom = Customization.from_metadata(facts)
-    if position_mask and (settings.position_mask or learns_from_reference(resolve_settings(settings).entry)):
+    if position_mask and (settings.position_mask or learns_from_reference(settings.entry)):
         custom = custom._replace(position_mask=position_mask)
         _add_note(facts, f"distillation leaves out the positions at which {position_mask} is 0")
     return problem, custom._replace(loss=scores.get(OWN_TASK.metric), scores=tuple(scores.items()))
@@ -106,7 +106,7 @@ def _add_note(facts: Any, note: str) -> None:
     facts["notes"] = [*facts["notes"], note]  # the runs of a sweep share the earlier list
 
 
-def _fit_joint_loss(settings: Settings, problem: Problem, facts: Any, loss: Score) -> Score:
+def _fit_joint_loss(settings: Record, problem: Problem, facts: Any, loss: Score) -> Score:
     """Tell a loss of a whole minibatch which minibatches have no padding, and refuse settings that would split them."""
     if settings.epsilon:
         raise InputError(f"--epsilon clips the gradient of each example alone, but {JOINT_LOSS}")
@@ -117,7 +117,7 @@ def _fit_joint_loss(settings: Settings, problem: Problem, facts: Any, loss: Scor
     )
     counts = np.asarray(problem.private_counts)
     batch_size = settings.batch_size
-    if "pooled" in resolve_settings(settings).entry.traits:
+    if "pooled" in settings.entry.traits:
         batch_size *= len(counts)
         counts = counts.sum(keepdims=True)
     sizes = [size for size in (batch_size, int(counts.max())) if size and not (counts % size).any()]
@@ -162,7 +162,7 @@ def _restore_target_units(scores: dict[str, Score], scaling: Mapping[str, Any]) 
     return {name: score._replace(target_scaling=moments) for name, score in scores.items()}
 
 
-def _choose_position_mask(settings: Settings, facts: Any) -> str:
+def _choose_position_mask(settings: Record, facts: Any) -> str:
     """Return the name of the input that is 0 at padded positions, which is `attention_mask` by default.
 
     Raises:
@@ -180,10 +180,10 @@ def _choose_position_mask(settings: Settings, facts: Any) -> str:
     return name if name in names else ""
 
 
-def _check_settings(settings: Settings, facts: Any) -> None:
+def _check_settings(settings: Record, facts: Any) -> None:
     """Raise `InputError` for a setting that would have to interpret packed examples, or to change a user's loss."""
     for name in ("augment", "feature_views") if INPUT_FIELDS in facts["inputs"] else ():
-        if getattr(settings, name) != getattr(Settings, name):
+        if getattr(settings, name) != DEFAULTS[name]:
             raise InputError(f"--{name} needs inputs that are one array of numbers [examples, …]; leave it out")
     if settings.augment and TARGET_FIELDS in facts["inputs"]:
         pixels = math.prod(sorted(facts["inputs"]["shape"])[-2:])
@@ -224,10 +224,10 @@ def _find_packing(facts: Any) -> Packing | None:
 
 
 def _interpret_outputs(
-    settings: Settings, problem: Problem, facts: Any, returned: list[OutputShapes]
+    settings: Record, problem: Problem, facts: Any, returned: list[OutputShapes]
 ) -> tuple[Problem, bool]:
     """Record what the outputs are; also return whether they have an accuracy that needs a function."""
-    distills = learns_from_reference(resolve_settings(settings).entry)
+    distills = learns_from_reference(settings.entry)
     has_other_outputs = distills and any(select_logits(outputs.small) is not outputs.small for outputs in returned)
     if has_other_outputs:
         returned = [OutputShapes(*map(select_logits, outputs)) for outputs in returned]

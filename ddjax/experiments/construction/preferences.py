@@ -1,7 +1,10 @@
-"""The defaults that suit an algorithm, its models and its data, for the settings that the user has left alone."""
+"""Rules for the defaults that suit an algorithm, its models and its data better than the general defaults do."""
 
+import contextlib
 import dataclasses
-from collections.abc import Callable, Collection, Iterator
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import DataSize, Preference
@@ -11,97 +14,90 @@ from ddjax.data.references import choose_reference_size
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import build_run_topology
 from ddjax.experiments.construction.inputs import load_device_dataset
+from ddjax.learning.optimizers import find_sgd_momentum
 from ddjax.mixing import COMPRESSORS
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.compression import round_to_bits
 from ddjax.models import MODELS
+from ddjax.networks import Topology
 from ddjax.registry import partition_spec
-from ddjax.settings.parameters import replace_settings
+from ddjax.settings.distillation_weight import has_builtin_round
 from ddjax.settings.presets import resolve_preset
-from ddjax.settings.resolution import ResolvedSettings, may_read_reference, resolve_settings
-from ddjax.settings.settings import Settings, select_fields
+from ddjax.settings.record import Decision, Decisions, Origin, Record
+from ddjax.settings.usage import may_read_reference
 
 PRESET = "the settings for which algorithms have their own defaults"
+WEIGHT_PRESET = "the default --distillation_weight with --augment"
+LIMIT_PRESET = "the default --polyak_limit"
+OPTAX_PRESET = "the default --polyak_limit for optax.sgd"
+REGRESSION_PRESET = "the default --polyak_limit of a regression"
+# On validation data, the accuracy of small CNNs hardly changes between the weights 3 and 10.
+_WEIGHT_WITH_AUGMENTATION = 6.0
 _TYPICAL_MESSAGE = (100, 100)
-Choices = Iterator[tuple[str, Preference]]
+Preferences = Iterator[tuple[str, Preference]]
 
 
-def prefer_for_components(settings: Settings, present: Collection[str], say: Callable[[str], None]) -> Settings:
-    """Apply the preferences that follow from the settings alone; the names in `present` keep their values."""
-    return _apply(settings, present, say, _list_for_components)
+def _as_rule(list_preferences: Callable[[Record], Preferences]) -> Callable[[Record, Any], Decisions]:
+    """Make a rule that applies preferences to the undecided settings that the run uses."""
+
+    @functools.wraps(list_preferences)
+    def rule(settings: Record, sources: Any) -> Decisions:
+        with contextlib.suppress(InputError):  # it is reported when the run is built, unless a sweep excludes the run
+            for name, (value, reason) in list_preferences(settings) if sources.prefers else ():
+                is_new = _may_change(settings, name) and value not in (None, getattr(settings, name))
+                if is_new and resolve_preset(PRESET, True):
+                    yield name, Decision(value, Origin.PREFERRED, reason)
+
+    return rule
 
 
-def prefer_for_data(settings: Settings, present: Collection[str], say: Callable[[str], None]) -> Settings:
-    """Apply the preferences that depend on the dataset, which is loaded if there are any."""
-    return _apply(settings, present, say, _list_for_data)
+def _may_change(settings: Record, name: str) -> bool:
+    return settings.is_open(name) and name in settings.used
 
 
-def _apply(
-    settings: Settings,
-    present: Collection[str],
-    say: Callable[[str], None],
-    list_choices: Callable[[ResolvedSettings, Callable[[str], bool]], Choices],
-) -> Settings:
-    displaced = select_fields(lambda field: field.displaces)
-    closed = {*present, *(name for cause in present for name in displaced.get(cause, ()))}
-    try:
-        if not _may_prefer(settings):
-            return settings
-        resolved = resolve_settings(settings)
-        choices = dict(list_choices(resolved, lambda name: name in resolved.used and name not in closed))
-    except InputError:  # reported when the run is built, unless a sweep excludes it
-        return settings
-    choices = {name: choice for name, choice in choices.items() if choice.value not in (None, getattr(settings, name))}
-    if not (choices and resolve_preset(PRESET, True)):
-        return settings
-    for name, (value, reason) in choices.items():
-        say(f"note: {settings.algorithm} gets --{name}={value}, because {reason}")
-    return replace_settings(settings, {name: choice.value for name, choice in choices.items()})
-
-
-def _may_prefer(settings: Settings) -> bool:
-    """Return whether a preference can apply. This spares most runs `resolve_settings`, which traces a user's code."""
-    prefers = ALGORITHMS.parse(settings.algorithm).entry.prefers
-    compresses = settings.compressor or settings.parameter_compressor
-    return bool(prefers or compresses or _find_adam_rate(settings) or _is_natural(settings))
-
-
-def _is_natural(settings: Settings) -> bool:
-    return bool(settings.partition) and PARTITIONS.parse(settings.partition).entry.by_owner
-
-
-def _list_for_components(resolved: ResolvedSettings, is_open: Callable[[str], bool]) -> Choices:
-    entry, settings, _ = resolved
-    for name, preference in entry.prefers.items():
+@_as_rule
+def prefer_for_algorithm(settings: Record) -> Preferences:
+    """Yield the constant preferences of the algorithm's entry."""
+    for name, preference in settings.entry.prefers.items():
         if name == "local_epochs" and settings.epsilon:  # DP-SGD draws its minibatches
-            name = "local_steps"
-            preference = preference._replace(value=5)
-        if is_open(name) and not callable(preference.value):
+            yield "local_steps", preference._replace(value=5)
+        elif not callable(preference.value):
             yield name, preference
-    feedback = Preference("choco", "such coarse compression of parameters needs error feedback")
-    if entry.mixes == "parameters" and "protocol" not in entry.traits:
-        if is_open("mixing") and _suits_choco(resolved, settings.compressor):
-            yield "mixing", feedback
-    elif settings.parameters_every and is_open("parameter_mixing") and is_open("mixing"):
-        compressor = settings.parameter_compressor or settings.compressor
-        if _suits_choco(resolved, compressor):
-            yield "parameter_mixing", feedback
+
+
+@_as_rule
+def prefer_error_feedback(settings: Record) -> Preferences:
+    """Yield the mixer CHOCO for coarsely compressed parameters."""
+    if settings.entry.mixes == "parameters" and "protocol" not in settings.entry.traits:
+        name, compressor = "mixing", settings.compressor
+    else:
+        name, compressor = "parameter_mixing", settings.parameter_compressor or settings.compressor
+    if _may_change(settings, name) and settings.mixing == "average" and _suits_choco(settings, compressor):
+        yield name, Preference("choco", "such coarse compression of parameters needs error feedback")
+
+
+@_as_rule
+def prefer_adam(settings: Record) -> Preferences:
+    """Yield Adam and its learning rate for models with embeddings."""
+    entry = settings.entry
+    if not (rate := _find_adam_rate(settings)):
+        return
     needs_sgd = "optimizer" in entry.settings.values() or "penalizes" in entry.traits or settings.polyak_limit
-    rate = _find_adam_rate(settings)
-    if rate and is_open("optimizer") and is_open("learning_rate") and not needs_sgd:
+    if _may_change(settings, "optimizer") and not needs_sgd:
         yield "optimizer", Preference("adam", "embeddings learn slowly with SGD")
-        yield "learning_rate", Preference(rate, f"this rate suits Adam on {settings.models}")
+    elif settings.optimizer != "adam":
+        return
+    yield "learning_rate", Preference(rate, f"this rate suits Adam on {settings.models}")
 
 
-def _find_adam_rate(settings: Settings) -> float:
+def _find_adam_rate(settings: Record) -> float:
     """Return the learning rate with which all models prefer Adam, or 0 if one of them does not."""
     names = (partition_spec(model)[0] for model in settings.models.split("+"))
     return min(MODELS.own[name].adam_rate if name in MODELS.own and MODELS.is_builtin(name) else 0.0 for name in names)
 
 
-def _suits_choco(resolved: ResolvedSettings, spec: str) -> bool:
+def _suits_choco(settings: Record, spec: str) -> bool:
     """Return whether a compressor needs error feedback, and whether CHOCO can give it in this run."""
-    settings = resolved.settings
     if not spec or settings.byzantine or settings.message_delay:
         return False
     compressor = COMPRESSORS.parse(spec).build()
@@ -111,31 +107,74 @@ def _suits_choco(resolved: ResolvedSettings, spec: str) -> bool:
     four_bits = round_to_bits(4).message_bytes(_TYPICAL_MESSAGE)
     if not compressor.shrinks and compressor.message_bytes(_TYPICAL_MESSAGE) >= four_bits:
         return False
-    seedless = resolved._replace(settings=dataclasses.replace(settings, seed=0))  # so that all seeds get one mixer
-    return not build_run_topology(seedless, weighted_average()).network.changes
+    return not build_first_graph(settings).network.changes
 
 
-def _list_for_data(resolved: ResolvedSettings, is_open: Callable[[str], bool]) -> Choices:
-    entry, settings, _ = resolved
-    for name, (choose, reason) in entry.prefers.items():
-        if is_open(name) and callable(choose):
-            size, _ = _summarize_data(resolved)
-            yield name, Preference(choose(settings, size), reason)
-    if _is_natural(settings) and is_open("reference_dataset") and not may_read_reference(entry, settings):
-        _, has_clients = _summarize_data(resolved)
-        if has_clients:
-            yield "reference_dataset", Preference("none", "it needs no reference set, so owners keep their examples")
+def build_first_graph(settings: Record) -> Topology:
+    """Build the graph of seed 0, so that all seeds of a configuration get the same decision."""
+    return build_run_topology(dataclasses.replace(settings, seed=0), weighted_average())
 
 
-def _summarize_data(resolved: ResolvedSettings) -> tuple[DataSize, bool]:
-    """Return the size of the data, and whether they name their owners."""
-    settings = resolved.settings
+def limit_distillation_weight(settings: Record, sources: Any) -> Decisions:
+    """Yield the Polyak limit and the weight of a run that has no distillation weight."""
+    entry = settings.entry
+    if not has_builtin_round(entry) or "distillation_weight" not in entry.names:
+        return
+    # A sweep records this preset even if it has its own weight, because its absence marks an earlier release.
+    limit = resolve_preset(LIMIT_PRESET, 1.0) if "polyak_limit" in entry.names else 0.0
+    if not settings.is_open("distillation_weight"):
+        return
+    if limit and "polyak_limit" in settings.used and find_sgd_momentum(settings.optimizer) is None:
+        limit = resolve_preset(OPTAX_PRESET, limit)
+    if limit and _may_change(settings, "polyak_limit"):
+        reason = "a constant distillation weight can overshoot"
+        if has_real_targets(settings):
+            at_default_rate, at_given_rate = resolve_preset(REGRESSION_PRESET, [0.5, 0.5])
+            limit *= at_given_rate if settings.learning_rate else at_default_rate
+            reason = "unbounded targets can oscillate under a larger limit"
+        yield "polyak_limit", Decision(limit, Origin.PREFERRED, reason)
+    if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
+        weight = resolve_preset(WEIGHT_PRESET, _WEIGHT_WITH_AUGMENTATION)
+        yield "distillation_weight", Decision(weight, Origin.PREFERRED, "the images are augmented")
 
-    def summarize() -> tuple[DataSize, bool]:
-        dataset = load_device_dataset(settings, resolved)
+
+def has_real_targets(settings: Record) -> bool:
+    """Return whether the devices predict real numbers; false if the data cannot be read, which the build reports."""
+    with contextlib.suppress(InputError):
+        return settings.task != "classification" and summarize_data(settings).has_floats
+    return False
+
+
+@_as_rule
+def prefer_for_data(settings: Record) -> Preferences:
+    """Yield the preferences that depend on the dataset, which is loaded only if there are any."""
+    for name, (choose, reason) in settings.entry.prefers.items():
+        if callable(choose) and _may_change(settings, name):
+            yield name, Preference(choose(settings, summarize_data(settings).size), reason)
+    is_natural = settings.partition and PARTITIONS.parse(settings.partition).entry.by_owner
+    needs_none = is_natural and not may_read_reference(settings.entry, settings)
+    if needs_none and _may_change(settings, "reference_dataset") and summarize_data(settings).has_owners:
+        yield "reference_dataset", Preference("none", "the algorithm needs no reference set, so owners keep all data")
+
+
+class DataSummary(NamedTuple):
+    """The `size` of a dataset, its number of `labels`, and whether it names owners and has real-valued targets."""
+
+    size: DataSize
+    labels: int
+    has_owners: bool
+    has_floats: bool
+
+
+def summarize_data(settings: Record) -> DataSummary:
+    """Load the dataset, and keep it for the build."""
+
+    def summarize() -> DataSummary:
+        dataset = load_device_dataset(settings)
+        labels = dataset.outputs if dataset.has_labels else 0
         reference = settings.reference_size or choose_reference_size(len(dataset.x_train))
-        size = DataSize(dataset.outputs if dataset.has_labels and not dataset.next_token else 0, reference)
-        return size, bool(dataset.owners)
+        size = DataSize(0 if dataset.next_token else labels, reference)
+        return DataSummary(size, labels, bool(dataset.owners), dataset.y_train.dtype.kind == "f")
 
     names = "dataset", "task", "target_column", "loss_function", "partition", "reference_size", "examples_per_device"
-    return compute_ahead((_summarize_data, settings.devices, *(getattr(settings, name) for name in names)), summarize)
+    return compute_ahead((summarize_data, settings.devices, *(getattr(settings, name) for name in names)), summarize)

@@ -9,10 +9,10 @@ from ddjax.errors import InputError
 from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.hub_files import Origin, TextOptions, pin_origins, resolve_place
 from ddjax.registry import partition_spec
-from ddjax.settings.settings import Settings
+from ddjax.settings.record import Record
 
 
-def record_models(settings: Settings) -> dict[str, Any]:
+def record_models(settings: Record) -> dict[str, Any]:
     """Return the metadata `pretrained` of a run, with the `Origin` of each pretrained model; empty without any."""
     names = *list_models(settings.values()), settings.server_model
     origins = {name: load_pretrained(name).origin for name in names if is_pretrained(name)}

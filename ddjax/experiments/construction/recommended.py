@@ -1,60 +1,63 @@
-"""The settings with which the authors of each algorithm run it, for `--recommended`."""
+"""The rule for `--recommended`, which gives each algorithm the settings of its authors."""
 
-import dataclasses
-from collections.abc import Collection, Sequence
+import contextlib
+from collections.abc import Sequence
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.consensus.rule import find_rule
-from ddjax.backend.memo import compute_ahead
 from ddjax.errors import InputError
-from ddjax.experiments.construction.factory import build_run_topology
-from ddjax.experiments.construction.inputs import load_device_dataset
-from ddjax.mixing.average import weighted_average
-from ddjax.settings.parameters import replace_settings
+from ddjax.experiments.construction.preferences import build_first_graph, summarize_data
+from ddjax.networks.faults import all_symmetric
+from ddjax.settings.parameters import make_key
 from ddjax.settings.presets import resolve_preset
-from ddjax.settings.resolution import resolve_settings
-from ddjax.settings.settings import Settings, list_given_names, select_fields
+from ddjax.settings.record import DEFAULTS, Decision, Decisions, Origin, Record
+from ddjax.settings.settings import select_fields
+
+_DISPLACES = select_fields(lambda field: field.displaces)
 
 
-def list_recommended(settings: Settings, present: Collection[str]) -> dict[str, Any]:
-    """Return the values that `--recommended` sets; settings that the user gave (`present`) are not overridden."""
+def recommend(settings: Record, sources: Any) -> Decisions:
+    """Yield the recommended values of the undecided settings, unless the value of another setting rules them out."""
     if not settings.recommended:
-        return {}
+        return
     values = _resolve_recommended(settings)
     if values.get("divergence") == "kl" and _is_regression(settings):  # these values are only for classification
-        return {}
-    displaced = select_fields(lambda field: field.displaces)
-    fixed = {*present, *(name for cause in present for name in displaced.get(cause, ()))}
-    chosen = {}
+        return
+    displaced: set[str] = set()
+    for cause, names in _DISPLACES.items():
+        if not settings.is_open(cause) and getattr(settings, cause) != values.get(cause, DEFAULTS[cause]):
+            displaced.update(names)
     for name, value in values.items():
-        if name in fixed:
-            continue
-        if isinstance(value, dict) and "first_suitable" in value:
-            candidates = value["with_augment" if settings.augment else "first_suitable"]
-            if rule := _choose_rule(settings, candidates):
-                chosen[name] = rule
-        elif not (isinstance(value, dict) and "min_classes" in value):
-            chosen[name] = value
-        elif _count_classes(settings) >= value["min_classes"]:
-            chosen[name] = value["value"]
-    return chosen
+        is_open = name not in displaced and settings.is_open(make_key(name, settings))
+        if is_open and (value := _choose_value(settings, name, value)) is not None:
+            yield name, Decision(value, Origin.RECOMMENDED, f"it is recommended for {settings.algorithm}")
 
 
-def _choose_rule(settings: Settings, names: Sequence[str]) -> str:
-    """Return the first of these consensus rules that suits the graph and the reference set; empty if none does."""
-    resolved = resolve_settings(dataclasses.replace(settings, seed=0))  # so that all seeds get the same rule
-    try:
-        topology = build_run_topology(resolved, weighted_average())
-    except InputError:  # reported when the run is built, unless a sweep excludes it
-        return ""
+def _choose_value(settings: Record, name: str, value: Any) -> Any:
+    """Return the value that a recommendation gives this run, or `None`; see `AlgorithmEntry.recommended`."""
+    if isinstance(value, dict) and "min_classes" in value:
+        return value["value"] if summarize_data(settings).labels >= value["min_classes"] else None
+    with contextlib.suppress(InputError):  # it is reported when the run is built, unless a sweep excludes the run
+        if isinstance(value, dict):
+            return _choose_rule(settings, value["with_augment" if settings.augment else "first_suitable"])
+        if (name, value) != ("mixing", "tree"):
+            return value
+        graph = build_first_graph(settings)
+        return value if not graph.network.changes and all_symmetric(graph.matrices) else None
+    return None
+
+
+def _choose_rule(settings: Record, names: Sequence[str]) -> str | None:
+    """Return the first of these consensus rules that suits the graph and the reference set."""
+    topology = build_first_graph(settings)
     for rule in map(find_rule, names):
         if (rule.handles_unknown or settings.reference_known == 1) and not rule.can_oscillate(topology):
             return rule.name
-    return ""
+    return None
 
 
-def _resolve_recommended(settings: Settings) -> dict[str, Any]:
+def _resolve_recommended(settings: Record) -> dict[str, Any]:
     entry = ALGORITHMS.parse(settings.algorithm).entry
     values = {name: value(settings) if callable(value) else value for name, value in entry.recommended.items()}
     if entry is not ALGORITHMS.own.get(entry.name):
@@ -69,29 +72,7 @@ def _resolve_recommended(settings: Settings) -> dict[str, Any]:
     )
 
 
-def _is_regression(settings: Settings) -> bool:
+def _is_regression(settings: Record) -> bool:
     if settings.loss_function and settings.task:
         return settings.task == "regression"
-    return not _count_classes(settings)
-
-
-def _count_classes(settings: Settings) -> int:
-    """Return the number of classes of the dataset; 0 if its targets are no class labels."""
-
-    def count() -> int:
-        dataset = load_device_dataset(settings)
-        return dataset.outputs if dataset.has_labels else 0
-
-    key = _count_classes, settings.dataset, settings.task, settings.target_column, bool(settings.loss_function)
-    return compute_ahead(key, count)
-
-
-def apply_recommended(settings: Settings, present: Collection[str] | None = None) -> Settings:
-    """Expand `--recommended` into explicit values, so that a stored run is unaffected if the recommendations change.
-
-    By default, `present` has the names that the constructor of `settings` got.
-    """
-    if not settings.recommended:
-        return settings
-    present = list_given_names(settings)[0] if present is None else present
-    return replace_settings(dataclasses.replace(settings, recommended=False), list_recommended(settings, present))
+    return not summarize_data(settings).labels

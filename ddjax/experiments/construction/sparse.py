@@ -18,8 +18,9 @@ from ddjax.models.sparse import SparseMatrix, on_sparse_rows
 from ddjax.registry import BoundSpec, Entry, NamedObject
 from ddjax.settings.fields import Role, builtin_fields
 from ddjax.settings.measurements import enabled_measurements
-from ddjax.settings.resolution import ResolvedSettings, learns_from_reference
-from ddjax.settings.settings import ObjectiveSettings, Settings, select_fields
+from ddjax.settings.record import ObjectiveSettings, Record
+from ddjax.settings.settings import select_fields
+from ddjax.settings.usage import learns_from_reference
 from ddjax.theory import least_squares
 from ddjax.types import Problem
 
@@ -30,13 +31,13 @@ _SPARSE_SETTINGS = select_fields(lambda field: field.takes_sparse).keys()
 _LARGE = 2**30  # bytes, below which `Experiment.problem` keeps the dense inputs that users' code may read
 
 
-def load_sparse_or_dense(settings: Settings, resolved: ResolvedSettings, options: ReadOptions) -> Dataset:
+def load_sparse_or_dense(settings: Record, options: ReadOptions) -> Dataset:
     """Load the dataset of a run, with row numbers in the place of large sparse inputs if the run can take them.
 
     Raises:
       InputError: the dataset cannot be read, or it is too large for a setting that needs dense inputs.
     """
-    if not (obstacle := next(list_dense_settings(resolved), "")):
+    if not (obstacle := next(list_dense_settings(settings), "")):
         threshold = 1 if isinstance(settings, ObjectiveSettings) and jax.default_backend() == "cpu" else _LARGE
         dataset = load_shared_dataset(settings.dataset, options._replace(sparse_above=threshold))
         if not (obstacle := _explain_dense_linear_model(settings, dataset)):
@@ -47,9 +48,9 @@ def load_sparse_or_dense(settings: Settings, resolved: ResolvedSettings, options
         raise InputError(f"{error}, but {obstacle}") from None
 
 
-def list_dense_settings(resolved: ResolvedSettings) -> Iterator[str]:
+def list_dense_settings(settings: Record) -> Iterator[str]:
     """Yield a text for each setting of a run that needs dense inputs."""
-    entry, settings, used = resolved
+    entry = settings.entry
     model = settings.models.partition(":")[0]
     if "+" in settings.models or model not in LINEAR_MODELS or not MODELS.is_builtin(model):
         yield f"--models={settings.models} needs dense inputs; give all devices one of {', '.join(LINEAR_MODELS)}"
@@ -63,7 +64,11 @@ def list_dense_settings(resolved: ResolvedSettings) -> Iterator[str]:
         harmless.add("metrics")
     for name, field in builtin_fields(settings).items():
         is_harmless = name in harmless or field.role in _SPARSE_ROLES
-        if not is_harmless and (value := getattr(settings, name)) != field.default and name in {*used, *entry.fixed}:
+        if (
+            not is_harmless
+            and (value := getattr(settings, name)) != field.default
+            and name in {*settings.used, *entry.fixed}
+        ):
             yield f"--{field.flag}={value} needs dense inputs"
 
 
@@ -72,7 +77,7 @@ def _is_builtin(entry: Entry) -> bool:
     return getattr(getattr(entry.build, "func", entry.build), "__module__", "").startswith("ddjax.")
 
 
-def _explain_dense_linear_model(settings: Settings, dataset: Dataset) -> str:
+def _explain_dense_linear_model(settings: Record, dataset: Dataset) -> str:
     """Return why `linear` cannot keep these data sparse; empty if it can."""
     if MATRIX not in dataset.source or settings.models.partition(":")[0] != "linear":
         return ""

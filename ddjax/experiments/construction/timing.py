@@ -17,19 +17,18 @@ from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.construction.profiles import Profile
 from ddjax.learning import Population
 from ddjax.models import MODELS
-from ddjax.settings.resolution import ResolvedSettings, select_entry
+from ddjax.settings.record import Record
+from ddjax.settings.usage import select_entry
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
 from ddjax.types import Problem, working_dtype
 
 
-def build_timing(
-    resolved: ResolvedSettings, problem: Problem, population: Population, profiles: Mapping[str, Profile]
-) -> Timing:
+def build_timing(settings: Record, problem: Problem, population: Population, profiles: Mapping[str, Profile]) -> Timing:
     """Build the `Timing` that simulates how long each device computes and communicates on the hardware `profiles`.
 
     The models of `population` must use the convolution strategy `native`, so that their FLOPs are counted correctly.
     """
-    step, phase, digest = count_device_flops(resolved, problem, population)
+    step, phase, digest = count_device_flops(settings, problem, population)
 
     def table(values: Callable[[Profile], Any]) -> np.ndarray:
         return np.stack([np.broadcast_to(values(p), population.size) for p in profiles.values()], 1).astype(
@@ -48,31 +47,30 @@ def build_timing(
         radio_watts=table(lambda profile: profile.radio_watts),
         links=problem.network.ends(np.ones(links.shape)) if len(links.shape) == 1 else None,
         digest=table(lambda profile: digest / profile.gflops / 1e9),
-        order=stage_order(resolved, _outline_consensus(resolved, problem, population)),
+        order=stage_order(settings, _outline_consensus(settings, problem, population)),
         jitter=table(lambda profile: profile.jitter) if any(np.any(p.jitter) for p in profiles.values()) else None,
     )
 
 
-def _outline_consensus(resolved: ResolvedSettings, problem: Problem, population: Population) -> RuleOutline | None:
+def _outline_consensus(settings: Record, problem: Problem, population: Population) -> RuleOutline | None:
     """Trace the run's consensus rule; return `None` if its algorithm has none."""
-    entry, settings, _ = resolved
-    if "consensus" not in entry.names:
+    if "consensus" not in settings.entry.names:
         return None
     rule = find_rule(select_entry(settings.consensus, CONSENSUS))
     parameters = {argument: getattr(settings, name) for argument, name in rule.settings.items()}
-    parameters[STEP_SIZE] = settings.consensus_step_size or 0.5  # the default depends on the graph, but is never 0
+    parameters[STEP_SIZE] = settings.consensus_step_size or 0.5  # a schedule has no single step size
     size = len(problem.reference)
     count = min(settings.reference_batch_size or size, size)
-    mixer = build_mixer(entry.mixes, settings, collect_hyperparameters(resolved))
+    mixer = build_mixer(settings.entry.mixes, settings, collect_hyperparameters(settings))
     with explain_mistakes():
         return DryRuns(rule, population, count, mixer is not None and "central" in mixer.traits).outline(
             parameters, problem
         )
 
 
-def stage_order(resolved: ResolvedSettings, rule: RuleOutline | None = None) -> tuple[str, ...]:
+def stage_order(settings: Record, rule: RuleOutline | None = None) -> tuple[str, ...]:
     """Return the order in which devices train and communicate within a round, as the value for `Timing.order`."""
-    entry = resolved.entry
+    entry = settings.entry
     if entry.samples_clients or entry.traits & {"reference_at_server", "server_first"}:
         return SERVER_FIRST
     # Steps before the first exchange are an option only where the exchange precedes the local steps.
@@ -81,7 +79,7 @@ def stage_order(resolved: ResolvedSettings, rule: RuleOutline | None = None) -> 
 
 
 def count_device_flops(
-    resolved: ResolvedSettings, problem: Problem, population: Population
+    settings: Record, problem: Problem, population: Population
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return three `[N]` arrays with the FLOPs that each device spends on the parts of a round.
 
@@ -91,10 +89,10 @@ def count_device_flops(
     work, mixing and the optimizer. Work that devices do only once, such as labelling the reference set in the algorithm
     `idkd`, is not counted.
     """
-    entry, settings, used = resolved
+    entry = settings.entry
     size = len(problem.reference)
     batch = 0  # reference examples on which a device computes in a round
-    if "reference_batch_size" in used and "reference_at_server" not in entry.traits:
+    if "reference_batch_size" in settings.used and "reference_at_server" not in entry.traits:
         batch = min(settings.reference_batch_size or size, size)
     steps = np.array([population.steps_per_round(int(count)) for count in problem.private_counts])
     examples = np.asarray(population.examples_per_round(problem)) / steps  # private examples per step
@@ -109,7 +107,7 @@ def count_device_flops(
             layers = list(matmul_flops(jax.make_jaxpr(part.predict)(device, example)))
             # A layer needs the gradients of its weights and of its inputs; the first layer needs no input gradient.
             step_flops += 3 * sum(layers) - (0 if MODELS[models[len(passes)]].tokens else sum(layers[:1]))
-        if "head_steps" in used:  # these steps end at the last layer
+        if "head_steps" in settings.used:  # these steps end at the last layer
             step_flops = (step_flops + settings.head_steps * (sum(layers) + layers[-1])) / (1 + settings.head_steps)
         passes += count * [(sum(layers), step_flops * (2 if settings.sam_radius else 1))]
     forward, step_flops = np.array(passes).T
@@ -119,10 +117,10 @@ def count_device_flops(
         return examples * step_flops, batch * before, batch * after
     if "labels" in entry.traits:
         return 2 * examples * step_flops, size * forward, 0 * forward
-    distills_apart_from_steps = "distillation_epochs" in used or "digests" in entry.traits
+    distills_apart_from_steps = "distillation_epochs" in settings.used or "digests" in entry.traits
     if distills_apart_from_steps:
         return examples * step_flops, batch * forward, batch * settings.distillation_epochs * step_flops
-    rule = _outline_consensus(resolved, problem, population)
+    rule = _outline_consensus(settings, problem, population)
     predictions = max(rule.predictions if rule else 0, int("teaches_first" in entry.traits))
     if not rule or rule.trains_on_targets:
         examples = examples + batch

@@ -31,11 +31,12 @@ from ddjax.models.hub import is_pretrained
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.networks import TOPOLOGIES
 from ddjax.registry import Registry
-from ddjax.settings.resolution import learns_from_reference
+from ddjax.settings.usage import learns_from_reference
 from ddjax.storage.migration.defaults import list_choco_steps
 from ddjax.storage.migration.inputs import examine_dataset, identify_sources, is_misread
 from ddjax.storage.migration.origins import Origin, read_origin
 from ddjax.storage.migration.runs import OLD_INPUTS, OLD_MODELS
+from ddjax.storage.stored_settings import list_derived, list_requested_flags
 from ddjax.version import REVISION
 
 Job = Literal["run", "sweep", "study"]
@@ -59,7 +60,7 @@ _HAS_WRONG_NOISE = (
 
 @dataclasses.dataclass(frozen=True)
 class _Run:
-    """A stored run; `run[name]` is the value of a setting."""
+    """A stored run; `run[name]` is the value of a setting, or its default if the run has derived it."""
 
     config: Mapping[str, Any]
     origin: Origin
@@ -127,7 +128,8 @@ def describe_misreading(config: Mapping[str, Any], change: str = "") -> Correcti
 
 def find_corrections(config: Mapping[str, Any], job: Job = "run") -> list[Correction]:
     """Return the corrections that concern a run, by the result of `upgrade_config` alone."""
-    run = _Run(config, read_origin(config, config["flags"]), job)
+    origin = read_origin(config, config["flags"])
+    run = _Run({**config, "flags": list_requested_flags(config)}, origin, job)
     later = (item for item in _CORRECTIONS if item.revision > (run.origin.defaults if item.was_kept else run.revision))
     return [correction for correction in later if correction.concerns(run)]
 
@@ -208,7 +210,7 @@ def _has_rate_of_devices(run: _Run) -> bool:
     """Return whether a regression needs a default rate that this version can neither look up nor compute."""
     if run.data.get("task") != "regression" or run.job == "study":
         return False
-    if "learning_rate" in run.config["picked"]:
+    if "learning_rate" in list_derived(run.config):
         return run.job == "sweep"  # whose further seeds would get other rates
     return not run["learning_rate"] and run["optimizer"] in OPTIMIZERS.own
 
@@ -361,7 +363,7 @@ def _may_factor_convolutions(run: _Run) -> bool:
 
 def _times_reference_set(run: _Run) -> bool:
     entry = ALGORITHMS.own.get(run.algorithm)
-    is_timed = run["clock"] or "clock" in run.config["picked"]
+    is_timed = run["clock"] or "clock" in list_derived(run.config)
     return bool(is_timed and entry and learns_from_reference(entry) and "reference_at_server" not in entry.traits)
 
 

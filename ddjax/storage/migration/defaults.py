@@ -7,12 +7,12 @@ from typing import Any
 from ddjax.algorithms import ALGORITHMS
 from ddjax.learning import OPTIMIZERS
 
-_CONSTANT_RATE = 0.05
+CONSTANT_RATE = 0.05
 _CIFAR_SIZE = 32 * 32 * 3
 _CHOCO_STEPS = {"parameters": 0.04, "soft_decisions": 0.4, "logits": 1.0, "beer": 0.2, "lead": 1.0}
 
 
-def find_earlier_defaults(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> dict[str, Any]:
+def find_earlier_defaults(flags: dict[str, Any], release: int, config: Mapping[str, Any]) -> dict[str, Any]:
     """Return setting → value for what a run left open, and what ddjax 0.`release` chose differently from today.
 
     Args:
@@ -23,15 +23,27 @@ def find_earlier_defaults(flags: Mapping[str, Any], release: int, config: Mappin
     picked = config.get("picked", {})
     values: dict[str, Any] = {}
     if release <= 6 and flags.get("learning_rate") == 0 and _has_other_rate(flags, release, config):
-        values["learning_rate"] = picked.get("learning_rate", _CONSTANT_RATE)
+        values["learning_rate"] = picked.get("learning_rate", CONSTANT_RATE)
     if release <= 8 and has_estimates(flags):
         values["uniform_start"] = True
     steps = list_choco_steps(flags)
     if release <= 8 and len(steps) == 1:
         values["choco_step_size"] = min(steps)
-        if flags.get("consensus_step_size") == 0 and "consensus_step_size" in picked:
-            values["consensus_step_size"] = picked["consensus_step_size"]
-    return values
+    return values | keep_consensus_step(flags | values, config) if values.get("choco_step_size") else values
+
+
+def keep_consensus_step(flags: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the default `ζ` of a run with its own `choco_step_size`, on which that default depended until 0.13."""
+    step = config.get("picked", {}).get("consensus_step_size")
+    is_affected = step and flags.get("choco_step_size") and flags.get("consensus_step_size") == 0
+    return {"consensus_step_size": step} if is_affected else {}
+
+
+def has_halved_limit(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> bool:
+    """Return whether a run got half of its stored `polyak_limit`, as regressions at the default rate did until 0.13."""
+    is_regression = config.get("data", {}).get("task") == "regression"
+    has_default_rate = flags.get("learning_rate") == 0 and "learning_rate" in config.get("picked", {})
+    return release >= 6 and is_regression and has_default_rate and bool(flags.get("polyak_limit"))
 
 
 def _has_other_rate(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> bool:

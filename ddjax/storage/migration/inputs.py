@@ -20,10 +20,13 @@ from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import build_experiment, current_input_digest
 from ddjax.experiments.construction.inputs import file_digests, load_device_dataset
+from ddjax.experiments.construction.rules import imply_again
 from ddjax.settings.fields import Deferred, Role, builtin_fields
+from ddjax.settings.record import Record
 from ddjax.settings.settings import Settings
 from ddjax.simulation import Checkpoints
 from ddjax.storage.migration.origins import ORIGIN, read_origin
+from ddjax.storage.stored_settings import list_requested_flags
 
 _SOURCES = "dataset", "target_column", "partition", "reference_dataset", "topology"
 _DEFECTS = re.compile("number the rows|unique identifiers|only in capitalization|far from all other numbers")
@@ -52,7 +55,7 @@ def identify_sources(config: Mapping[str, Any]) -> tuple:
     return config["revision"], *map(config["flags"].get, _SOURCES)
 
 
-def is_read_differently(config: Mapping[str, Any], settings: Settings) -> bool:
+def is_read_differently(config: Mapping[str, Any], settings: Record) -> bool:
     """Return whether a stored run's `settings` now give other data or another graph, although no file has changed.
 
     Raises:
@@ -115,10 +118,11 @@ def examine_dataset(config: Mapping[str, Any], has_defect: Callable[[Dataset], b
         return True
 
 
-def _restore_settings(config: Mapping[str, Any]) -> Settings:
+def _restore_settings(config: Mapping[str, Any]) -> Record:
     fields = builtin_fields(Settings)
     names = [name for name, field in fields.items() if field.role is not Role.OUTPUT and name != "include"]
-    return dataclasses.replace(Settings(), **{name: config["flags"][name] for name in names})
+    flags = list_requested_flags(config)
+    return imply_again(Record(**{name: flags[name] for name in names if flags[name] != fields[name].default}))
 
 
 def recover_metadata(config: Mapping[str, Any], folder: Path) -> dict[str, Any]:

@@ -4,8 +4,8 @@ A run without a `revision` is from commit 9ea86058 or earlier. Commit ff833ea3 h
 294d11f4 has 3. From 0.4 on, the revision of release 0.x is x.
 """
 
+import contextlib
 import dataclasses
-import functools
 import json
 import math
 import re
@@ -13,8 +13,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.construction.implied import derive
 from ddjax.experiments.construction.pretrained import list_models
+from ddjax.experiments.construction.rules import imply_again
 from ddjax.experiments.file_names import CONFIG
 from ddjax.models import ADAPTERS
 from ddjax.models.hub import is_pretrained
@@ -22,11 +25,13 @@ from ddjax.models.hub_files import resolve_place
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.settings.parameters import ADDED_SETTINGS, list_selected_entries, select_parameters
+from ddjax.settings.record import DEFAULTS, Decision, Origin, Record, is_automatic
 from ddjax.settings.settings import Settings
 from ddjax.simulation.migration import has_first_layout
-from ddjax.storage.migration.defaults import find_earlier_defaults
+from ddjax.storage.migration.defaults import CONSTANT_RATE, find_earlier_defaults, has_halved_limit
 from ddjax.storage.migration.names import rename_settings
 from ddjax.storage.migration.origins import ORIGIN, has_first_format, read_origin
+from ddjax.storage.stored_settings import fill_flags, list_default_flags, list_origins, store_settings
 from ddjax.version import FORMAT
 
 # Settings of --consensus=gradient. The first format accepted them with the other rules, where they have no effect.
@@ -58,20 +63,37 @@ def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     """
     origin = read_origin(stored, stored["flags"])
     config = dict(stored) if "format" in stored else _translate_config(stored, origin.defaults)
-    if origin.format < FORMAT:
-        config |= {"format": FORMAT, ORIGIN: origin._asdict()}
-    flags = _list_default_flags() | config["flags"]
-    return config | {"flags": flags | {"adapters": _bind_adapters(flags["adapters"])}}
+    if "origins" not in config:
+        config |= {**_record_origins(config, origin.defaults), "format": FORMAT, ORIGIN: origin._asdict()}
+        config.pop("picked")
+    config = fill_flags(config)
+    config["flags"]["adapters"] = _bind_adapters(config["flags"]["adapters"])
+    return config
 
 
-@functools.cache
-def _list_default_flags() -> dict[str, Any]:
-    return Settings().values()
+def _record_origins(config: Mapping[str, Any], release: int) -> dict[str, Any]:
+    """Make the record of a run of the third format, which stored its request, and in `picked` a part of the rest."""
+    defaults = list_default_flags()
+    flags = defaults | config["flags"]
+    if has_halved_limit(flags, release, config):
+        flags["polyak_limit"] /= 2
+    decisions = {name: Decision(x, Origin.STORED) for name, x in flags.items() if x != defaults.get(name)}
+    picked = dict(config["picked"])
+    if release <= 6 and not flags["learning_rate"] and config["data"].get("task") != "regression":
+        picked.setdefault("learning_rate", CONSTANT_RATE)
+    if flags["parameters_every"]:  # the step size of the second mixer was not stored
+        picked.pop("choco_step_size", None)
+    derived = {name: derive(value, f"ddjax 0.{config['revision']} chose it") for name, value in picked.items()}
+    with contextlib.suppress(InputError):  # the run has a component of the user's, which no reader imports
+        return store_settings(imply_again(Record().update(decisions)).update(derived))
+    decisions |= derived
+    values = {name: None if is_automatic(name, value) else value for name, value in (flags | picked).items()}
+    return {"flags": values, "origins": list_origins(decisions), "ignored": {}}
 
 
 def _translate_config(stored: Mapping[str, Any], release: int) -> dict[str, Any]:
     config = {"revision": 0, "include": "", "picked": {}, **stored}
-    flags = _list_default_flags() | upgrade_flags(config["flags"])
+    flags = list_default_flags() | upgrade_flags(config["flags"])
     if config["revision"] < 3:
         flags |= reset_replaced_settings(flags)
     data = config["data"] = _translate_metadata(stored, flags, release)
@@ -114,7 +136,7 @@ def reset_replaced_settings(flags: Mapping[str, Any]) -> dict[str, Any]:
     sources = {name for entry, _ in list_selected_entries(flags) for name in entry.settings.values()}
     parameters = {field.name for field in select_parameters(Settings, flags).values()}
     idle = (name for name in names - parameters if name not in sources or flags[name] == ADDED_SETTINGS[name].default)
-    return {name: getattr(Settings, name) for name in idle if flags[name] is not None}
+    return {name: DEFAULTS[name] for name in idle if flags[name] is not None}
 
 
 def _translate_metadata(stored: Mapping[str, Any], flags: Mapping[str, Any], release: int) -> dict[str, Any]:

@@ -6,21 +6,24 @@ only added, and has checksums. Only `sweep.json` is written anew.
 
 import dataclasses
 import functools
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.experiments.construction.preferences import OPTAX_PRESET
+from ddjax.experiments.construction.rules import imply_again
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
 from ddjax.settings.conditions import BINDING, escapes_condition
-from ddjax.settings.distillation_weight import OPTAX_PRESET
 from ddjax.settings.fields import Deferred
 from ddjax.settings.grids import ANNOTATIONS
+from ddjax.settings.record import REQUESTED, Record
 from ddjax.settings.settings import Settings
-from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates
+from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates, has_halved_limit, keep_consensus_step
 from ddjax.storage.migration.names import rename_presets, rename_settings
 from ddjax.storage.migration.origins import ORIGIN, Origin, has_first_format, read_origin
 from ddjax.storage.migration.runs import load_stored_config, reset_replaced_settings, upgrade_flags
+from ddjax.storage.stored_settings import list_default_flags
 from ddjax.version import FORMAT
 
 # Key of a translated plan, which stays when the plan is written. Its value maps the name of each run that keeps earlier
@@ -43,13 +46,38 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     origin = read_origin(stored, next(iter(stored["cells"].values()), {}))
     if origin.format == FORMAT:
         return dict(stored)
-    is_first = "began" in stored or origin.format == 1
-    cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
+    plan = dict(stored) if "format" in stored else _translate_plan(stored, folder, origin)
+    cells = {name: dict(values) for name, values in plan["cells"].items()}
+    restored = dict(plan.get(KEPT, {}))
+    find_sample = _make_sampler(cells, folder)
+    for name, values in cells.items():
+        if "study_settings" in values:
+            continue
+        if values.get("polyak_limit") and has_halved_limit(values, origin.defaults, find_sample(values)):
+            values["polyak_limit"] /= 2
+        if values.get("choco_step_size") and (step := keep_consensus_step(values, find_sample(values))):
+            values |= step
+            restored[name] = [*restored.get(name, ()), *step]
+    return plan | {"cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
+
+
+def _make_sampler(
+    cells: Mapping[str, Mapping[str, Any]], folder: Path
+) -> Callable[[Mapping[str, Any]], dict[str, Any]]:
+    """Make a function from the values of a run to the stored record of a finished run with the same texts."""
     finished = {_identify_texts(values): name for name, values in cells.items() if (folder / "cells" / name).is_dir()}
     read_sample = functools.cache(lambda name: load_stored_config(folder / "cells" / name) if name else {})
+    return lambda values: read_sample(finished.get(_identify_texts(values)))
+
+
+def _translate_plan(stored: Mapping[str, Any], folder: Path, origin: Origin) -> dict[str, Any]:
+    """Translate a plan of the first or the second format into the third."""
+    is_first = "began" in stored or origin.format == 1
+    cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
+    find_sample = _make_sampler(cells, folder)
     restored = {}
     for name, values in cells.items():
-        sample = read_sample(finished.get(_identify_texts(values)))
+        sample = find_sample(values)
         defaults = find_earlier_defaults(values, origin.defaults, sample)
         if "study_settings" in values or sample.get("data", {}).get("task") == "regression":
             defaults.pop("learning_rate", None)  # which differs between seeds
@@ -58,7 +86,7 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
         values |= {"uniform_start": False if has_estimates(values) else None} | defaults
         if defaults:
             restored[name] = [*defaults]
-    plan = {**stored, "cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
+    plan = {**stored, "cells": cells, KEPT: restored}
     if "presets" in stored:
         unrecorded = {OPTAX_PRESET: 0.0} if origin.defaults <= 5 else {}
         plan["presets"] = unrecorded | rename_presets(stored["presets"])
@@ -90,7 +118,7 @@ def _upgrade_values(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
         return rename_settings(flags)
     settings = {name: value for name, value in values.items() if name in BUILTIN_LISTED}
     label = {name: stored[name] for name in ANNOTATIONS if name in stored}
-    return used_values(Settings(**settings)) | label | {"target_accuracy": stored.get("target_accuracy", "")}
+    return used_values(imply_again(Record(**settings))) | label | {"target_accuracy": stored.get("target_accuracy", "")}
 
 
 def list_needed_configs(stored: Mapping[str, Any]) -> list[str]:
@@ -106,11 +134,11 @@ def sketch_config(plan: Mapping[str, Any], name: str) -> dict[str, Any]:
     values = {name: value for name, value in plan["cells"][name].items() if value is not None}
     config = {key: value for key, value in plan.items() if key != "cells"}
     return config | {
-        "flags": Settings().values() | values,
+        "flags": list_default_flags() | values,
         "include": values.get("include", ""),
         "identities": {record["label"]: record for record in plan.get("identities", ())},
         "data": {},
-        "picked": {},
+        "origins": {},
     }
 
 
@@ -125,6 +153,19 @@ def list_requested_names(plan: Mapping[str, Any]) -> set[str]:
 
 def _reset_kept(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
     return {**values, **{name: BUILTIN_LISTED[name].default for name in names}}
+
+
+def halve_limits(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> dict[str, dict[str, Any]]:
+    """Return the stored regressions whose `polyak_limit` only the planned `runs` can translate, as none is finished."""
+    if ORIGIN not in plan or Origin(**plan[ORIGIN]).defaults < 6:
+        return {}
+    planned = {run.name for run in runs if run.settings.get_origin("polyak_limit") not in REQUESTED}
+    candidates = {
+        name: values | {"polyak_limit": 0.5}
+        for name, values in plan["cells"].items()
+        if values.get("polyak_limit") == 1 and values.get("learning_rate") == 0
+    }
+    return {name: x for name, x in candidates.items() if hashed_run_name(x | {"target_accuracy": None}) in planned}
 
 
 def keep_defaults(

@@ -32,8 +32,8 @@ def test_random_labels_are_recognized_once_they_are_memorized(tmp_path, flags, a
     experiment = build(settings("--audit", "--private_test=0.5", *flags))
     steps = experiment.iterate()
     first = next(steps)[0].state
-    if experiment.resolved.entry.offers == "soft_decisions":
-        ignorant = run_membership_audit(experiment.resolved, experiment.simulation, experiment.population, first)
+    if experiment.settings.entry.offers == "soft_decisions":
+        ignorant = run_membership_audit(experiment.settings, experiment.simulation, experiment.population, first)
         assert ignorant.advantage_low < 0 < ignorant.advantage_high
         assert ignorant.epsilon == 0
     *_, (_, last) = steps

@@ -10,7 +10,7 @@ import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.networks import build_topology
-from ddjax.settings import resolution
+from ddjax.settings.checks import check_settings
 
 
 @pytest.mark.parametrize("partition", ["iid", "natural"])
@@ -113,4 +113,4 @@ def test_distillation_that_averages_parameters_has_an_average_model():
 )
 def test_what_gives_new_devices_no_model_is_refused(flags, reason):
     with pytest.raises(InputError, match=reason):
-        resolution.check_settings(settings("--new_devices=0.1", *flags))
+        check_settings(settings("--new_devices=0.1", *flags))

@@ -9,12 +9,14 @@ import jax
 import numpy as np
 import pytest
 from testlib.commands import call, rows, sweep
+from testlib.records import plain_record
 
 from ddjax.backend import host
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.experiments.construction import autotuning
 from ddjax.experiments.construction.autotuning import TuningOptions
+from ddjax.settings.record import Record
 from ddjax.simulation import Progress
 from ddjax.training import single_run as training
 
@@ -39,7 +41,7 @@ def timed(monkeypatch):
     timings = []
 
     def time(search, experiment, rounds):
-        timings.append(settings := experiment.resolved.settings)
+        timings.append(settings := experiment.settings)
         return 0.5 if settings.mixing_product == "gather" else 1.0
 
     monkeypatch.setattr(autotuning._Search, "_time", time)
@@ -55,7 +57,7 @@ def search(monkeypatch):
             simulation = types.SimpleNamespace(
                 init=lambda key: (), mesh=None, layout=(), shapes=types.SimpleNamespace(state=()), strategies=strategies
             )
-            return types.SimpleNamespace(simulation=simulation, resolved=types.SimpleNamespace(settings=SMALL))
+            return types.SimpleNamespace(simulation=simulation, settings=Record())
 
         monkeypatch.setattr(autotuning, "check_and_describe_memory", lambda simulation: "")
         monkeypatch.setattr(autotuning, "_identify_program", lambda built: repr(built.simulation.strategies))
@@ -117,7 +119,7 @@ def test_given_settings_stay_and_the_cache_follows_the_program(timed, cache):
     assert {timing.device_chunk for timing in timed} == {2}
     timed.clear()
     again = build(dataclasses.replace(settings, seed=1, learning_rate=0.01, rounds=9))
-    assert (again.resolved.settings.mixing_product, timed) == ("gather", [])
+    assert (again.settings.mixing_product, timed) == ("gather", [])
     (path,) = cache.iterdir()
     path.write_text(path.read_text("utf-8")[:9], "utf-8")
     assert build(settings).tuning.strategies == {"mixing_product": "gather"}
@@ -176,7 +178,7 @@ def test_a_sweep_times_each_program_once(timed, tmp_path, monkeypatch, capsys):
 def test_a_long_run_suggests_the_flag_once(rounds, autotune, count):
     lines = []
     advice = training._AutotuneAdvice(lines.append)
-    experiment = types.SimpleNamespace(settings=Settings(rounds=rounds, autotune=autotune))
+    experiment = types.SimpleNamespace(settings=plain_record(rounds=rounds, autotune=autotune))
     for done in (0, 1, 100, 200):  # at one round per second
         advice.on_progress(types.SimpleNamespace(experiment=experiment, progress=Progress(done, done, 0), folder=None))
     assert len(lines) == count

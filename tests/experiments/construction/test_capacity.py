@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import jax
 import pytest
+from testlib.records import plain_record
 from testlib.tiny_runs import base_settings
 
 import ddjax
@@ -17,7 +18,6 @@ from ddjax.backend.memo import Memo
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, inputs
 from ddjax.experiments.construction.experiment import build
-from ddjax.settings.settings import Settings
 from ddjax.simulation import memory
 from ddjax.sweeps import worker
 from ddjax.sweeps.estimates import estimate_experiment
@@ -29,7 +29,9 @@ def test_nothing_is_generated_for_a_run_that_cannot_fit(monkeypatch):
     monkeypatch.setattr(
         inputs, "load_device_dataset", lambda settings, *rest: loaded.append(settings.devices) or load(settings, *rest)
     )
-    settings = Settings(devices=10_000, dataset="synthetic_classification:10:784", models="linear", algorithm="dsgd")
+    settings = plain_record(
+        devices=10_000, dataset="synthetic_classification:10:784", models="linear", algorithm="dsgd"
+    )
     # 1,333,334 examples, and copies of all but 2,000 of them, with 784 numbers of 4 bytes each
     with pytest.raises(InputError, match=r"needs at least 8\.36 GB of memory, but only 6 GB is free on this machine"):
         build(settings)
@@ -39,7 +41,7 @@ def test_nothing_is_generated_for_a_run_that_cannot_fit(monkeypatch):
 @pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("algorithm", "model"), [("distillation", "linear"), ("dsgd", "mlp"), ("centralized", "mlp")])
 def test_the_early_estimate_agrees_with_the_problem_and_the_state(algorithm, model, monkeypatch):
-    settings = Settings(
+    settings = plain_record(
         devices=32, models=model, algorithm=algorithm, dataset="synthetic_regression:50", examples_per_device=3
     )
     held, _ = memory.estimate_run_memory(build(settings).simulation)
@@ -53,7 +55,9 @@ def test_the_early_estimate_agrees_with_the_problem_and_the_state(algorithm, mod
 
 @pytest.mark.slow
 def test_a_run_is_refused_by_the_peak_that_the_compiler_plans(monkeypatch):
-    settings = Settings(algorithm="local", devices=4, models="mlp", dataset="synthetic_classification", batch_size=0)
+    settings = plain_record(
+        algorithm="local", devices=4, models="mlp", dataset="synthetic_classification", batch_size=0
+    )
     simulation = build(settings).simulation
     state = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(simulation.shapes.state))
     plans = [simulation.lower(program).compile().memory_analysis() for program in ("advance", "measure")]

@@ -9,14 +9,13 @@ from ddjax.descriptions.overview import describe_experiment
 from ddjax.experiments import build
 from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.mixing import COMPRESSORS
-from ddjax.storage.records import automatic_settings
 
 RUN = {"algorithm": "choco", "models": "linear", "devices": 9, "learning_rate": 0.1}
 PARAMETERS = 650
 
 
 def find_step(**settings):
-    return automatic_settings(build(**RUN | settings))["choco_step_size"]
+    return build(**RUN | settings).settings.choco_step_size
 
 
 def gossip(compressor, matrix, step):
@@ -38,7 +37,7 @@ def gossip(compressor, matrix, step):
 def test_the_default_reaches_consensus_and_is_near_the_limit_of_stability(compressor, topology):
     experiment = build(**RUN, compressor=compressor, topology=topology)
     matrix = experiment.topology.matrices[0].toarray()
-    step = automatic_settings(experiment)["choco_step_size"]
+    step = experiment.settings.choco_step_size
     assert gossip(compressor, matrix, step) < 0.01
     assert gossip(compressor, matrix, 2 * step) > 1
 

@@ -42,7 +42,7 @@ def test_an_outlier_lowers_the_rate_until_no_step_overshoots():
     data = {"dataset": (x, x[:, 0], x[:9], x[:9, 0]), "reference_dataset": "none", "standardize": "none"}
     experiment = build(**SMALL, **data, batch_size=16)
     assert experiment.learning_rate == pytest.approx(16 / (100**2 + 1), rel=0.01)
-    assert "outliers" in experiment.default_rate.note
+    assert "outliers" in experiment.default_rate.reason
 
 
 @pytest.mark.second_tier("integration")
@@ -85,14 +85,15 @@ def test_the_rate_follows_the_norm_of_the_inputs_and_under_privacy_only_that_of_
 @pytest.mark.usefixtures("sketched")
 def test_a_report_names_different_default_rates():
     results = ddjax.sweep(**SMALL, optimizer=["sgd", "adam"], rounds=1, verbose=False)
-    assert "0.05 with optimizer=sgd, 0.001 with optimizer=adam" in ddjax.report(results).note
-    assert not ddjax.report(results.query("optimizer == 'adam'")).note
+    caption = ddjax.report(results).table().attrs["caption"]
+    assert "learning rate (0.05 for optimizer = SGD; 0.001 for optimizer = Adam)" in caption
+    assert "learning rate" not in ddjax.report(results.query("optimizer == 'adam'")).table().attrs["caption"]
 
 
 def test_a_resumed_run_takes_its_recorded_rate(tmp_path):
     settings = SMALL | {"eval_every": 1, "checkpoint_every": 1, "output_dir": tmp_path, "verbose": False}
     ddjax.train(**settings, rounds=1)
     config = json.loads((tmp_path / "config.json").read_text("utf-8"))
-    config["picked"]["learning_rate"] = 0.0123
+    config["flags"]["learning_rate"] = 0.0123
     (tmp_path / "config.json").write_text(json.dumps(config), "utf-8")
     assert ddjax.train(**settings, rounds=2, resume=True).summary["learning_rate"] == 0.0123

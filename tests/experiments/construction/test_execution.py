@@ -9,11 +9,12 @@ from pathlib import Path
 import jax
 import pytest
 from jax._src.clusters import ClusterEnv
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.errors import InputError
-from ddjax.experiments import Settings
 from ddjax.experiments.construction import execution
+from ddjax.settings.record import Record
 
 SLURM = {
     "SLURM_JOB_ID": "7",
@@ -125,12 +126,12 @@ TIMEOUTS = """
 import os
 import sys
 from jax.extend.backend import get_compile_options
-from ddjax.experiments import Settings
 from ddjax.experiments.construction.execution import configure_jax
+from ddjax.settings.record import Record
 
 os.environ.pop("XLA_FLAGS")
 if "configured" in sys.argv:
-    configure_jax(Settings(), own_process=False)
+    configure_jax(Record(), own_process=False)
 options = get_compile_options(1, 1).SerializeAsString()
 print(os.environ.get("XLA_FLAGS"), options.count(bytes([128 + 3600 % 128, 3600 // 128])))  # 3,600 as a varint
 """
@@ -149,13 +150,13 @@ def test_low_precisions_need_ampere(precision, monkeypatch):
     gpu = types.SimpleNamespace(device_kind="Tesla T4", compute_capability="7.5")
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(jax, "local_devices", lambda: [gpu])
-    execution.check_backend(Settings())
+    execution.check_backend(Record())
     with pytest.raises(InputError, match=r"but Tesla T4 has 7\.5; use --precision=float32"):
-        execution.check_backend(Settings(precision=precision))
+        execution.check_backend(plain_record(precision=precision))
     for gpu.compute_capability in ("8.0", "12.0", "gfx90a"):
-        execution.check_backend(Settings(precision=precision))
+        execution.check_backend(plain_record(precision=precision))
 
 
 def test_a_cpu_has_no_cuda_graphs():
     with pytest.raises(InputError, match="--cuda_graph is only for GPUs"):
-        execution.check_backend(Settings(cuda_graph=True))
+        execution.check_backend(plain_record(cuda_graph=True))

@@ -7,12 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from testlib.commands import FAST, call, rows
+from testlib.records import plain_record
 
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.settings.fields import Role, Sweep
 from ddjax.settings.parameters import setting_fields
-from ddjax.settings.resolution import resolve_settings
 
 SMALL = Settings(devices=4, models="linear", rounds=6, eval_every=3)
 
@@ -63,13 +63,13 @@ def test_settings_are_frozen():
 
 
 def test_what_is_used_follows_from_the_entries():
-    assert "consensus_step_size" in resolve_settings(SMALL).used
-    assert "consensus_step_size" not in resolve_settings(dataclasses.replace(SMALL, consensus="tracking")).used
-    assert "mixing" in resolve_settings(dataclasses.replace(SMALL, algorithm="dsgd")).used
-    assert "mixing" not in resolve_settings(dataclasses.replace(SMALL, algorithm="choco")).used
-    assert "choco_step_size" in resolve_settings(dataclasses.replace(SMALL, algorithm="choco")).used
-    assert "topology" not in resolve_settings(dataclasses.replace(SMALL, algorithm="server_distillation")).used
-    assert "target_column" in resolve_settings(dataclasses.replace(SMALL, dataset="mine.csv")).used
+    assert "consensus_step_size" in plain_record().used
+    assert "consensus_step_size" not in plain_record(consensus="tracking").used
+    assert "mixing" in plain_record(algorithm="dsgd").used
+    assert "mixing" not in plain_record(algorithm="choco").used
+    assert "choco_step_size" in plain_record(algorithm="choco").used
+    assert "topology" not in plain_record(algorithm="server_distillation").used
+    assert "target_column" in plain_record(dataset="mine.csv").used
 
 
 def test_every_setting_has_a_role_a_section_and_a_sentence():

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 from testlib.commands import FAST, call, summary
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
@@ -37,11 +38,7 @@ def test_devices_get_all_examples_and_disagree_on_the_test_inputs(tmp_path):
 
 
 def test_algorithms_that_learn_from_a_reference_set_keep_it(tmp_path, capsys):
-    keeping = {
-        name
-        for name in ALGORITHMS
-        if "reference_dataset" not in ddjax.settings.resolution.resolve_settings(Settings(algorithm=name, **SMALL)).used
-    }
+    keeping = {name for name in ALGORITHMS if "reference_dataset" not in plain_record(algorithm=name, **SMALL).used}
     learning = "distillation server_distillation fedmd ds_fl kt_pfl fedct fedct_neighbors idkd corlsr co_regularization"
     assert keeping == {
         *learning.split(),

@@ -7,11 +7,12 @@ from unittest import mock
 import numpy as np
 import pytest
 from testlib.commands import cells
+from testlib.records import decide_record
 
 import ddjax
 from ddjax.data import sharing
 from ddjax.experiments import Settings, build
-from ddjax.experiments.construction.completion import complete_settings
+from ddjax.settings.record import Record
 
 SMALL = {"models": "linear", "devices": 4, "host_devices": 1, "verbose": False}
 
@@ -20,10 +21,6 @@ def draw_classes(classes, rows=2000):
     rng = np.random.default_rng(0)
     y = np.arange(rows) % classes
     return (rng.normal(size=(classes, 16))[y] + 0.5 * rng.normal(size=(rows, 16))).astype("float32"), y
-
-
-def complete(**keywords):
-    return complete_settings(Settings(**keywords), {*keywords})
 
 
 @pytest.mark.parametrize(
@@ -37,31 +34,32 @@ def complete(**keywords):
         ({"algorithm": "ds_fl", "local_steps": 1}, "local_epochs", 0),
         ({"algorithm": "dsgd", "compressor": "sign"}, "mixing", "choco"),
         ({"algorithm": "dsgd", "compressor": "sign", "mixing": "average"}, "mixing", "average"),
+        ({"algorithm": "dsgd", "compressor": "sign", "topology": "ring"}, "mixing", "choco"),
         ({"algorithm": "dsgd", "compressor": "uint8"}, "mixing", "average"),
         ({"algorithm": "dsgd", "compressor": "sign", "message_loss": 0.1}, "mixing", "average"),
         ({"algorithm": "dsgd", "models": "embedding_bag"}, "optimizer", "adam"),
-        ({"algorithm": "dsgd", "models": "embedding_bag", "learning_rate": 0.5}, "optimizer", "sgd"),
+        ({"algorithm": "dsgd", "models": "embedding_bag", "learning_rate": 0.5}, "optimizer", "adam"),
         ({"reference_size": 400, "rounds": 100}, "reference_batch_size", 64),
         ({"reference_size": 1000, "rounds": 100}, "reference_batch_size", 256),
         ({"reference_size": 1000, "rounds": 100, "reference_batch_size": 64}, "reference_batch_size", 64),
     ],
 )
-def test_only_a_setting_that_was_left_alone_gets_the_preferred_value(keywords, name, expected):
-    assert getattr(complete(**keywords), name) == expected
+def test_only_a_setting_that_was_not_given_gets_the_preferred_value(keywords, name, expected):
+    assert getattr(decide_record(**keywords), name) == expected
 
 
 def test_the_default_run_has_the_plain_defaults():
-    assert complete() == Settings(polyak_limit=1.0)
+    assert decide_record() == Record(polyak_limit=1.0)
 
 
 @pytest.mark.parametrize(("classes", "weight", "temperature"), [(10, 10, 0.1), (30, 90, 0.05), (100, 1000, 0.03)])
 def test_the_weight_and_the_sharpening_follow_the_number_of_classes(classes, weight, temperature):
     data = draw_classes(classes)
-    assert complete(dataset=data).distillation_weight == weight
-    assert complete(dataset=data, rounds=1500).distillation_weight == max(weight / 2, 10)
-    assert complete(dataset=data, rounds=1500, models="linear").distillation_weight == weight
-    assert complete(dataset=data, divergence="kl").distillation_weight == 10
-    assert complete(dataset=data, algorithm="ds_fl").sharpening_temperature == temperature
+    assert decide_record(dataset=data).distillation_weight == weight
+    assert decide_record(dataset=data, rounds=1500).distillation_weight == max(weight / 2, 10)
+    assert decide_record(dataset=data, rounds=1500, models="linear").distillation_weight == weight
+    assert decide_record(dataset=data, divergence="kl").distillation_weight == 10
+    assert decide_record(dataset=data, algorithm="ds_fl").sharpening_temperature == temperature
 
 
 def test_a_copy_of_settings_keeps_every_value():
@@ -87,7 +85,7 @@ def test_a_run_reads_its_data_once_and_keeps_its_batch_when_it_is_extended(tmp_p
     options = SMALL | {"dataset": tmp_path / "data.npz", "output_dir": tmp_path / "run", "checkpoint_every": 100}
     ddjax.train(**options | {"verbose": True}, rounds=100, eval_every=100)
     assert len(reads) == 1
-    assert "distillation gets reference_batch_size=128" in capsys.readouterr().out.replace("--", "")
+    assert "reference_batch_size=128, because" in capsys.readouterr().out.replace("--", "")
     ddjax.train(**options, rounds=400, eval_every=100, resume=True)
     assert json.loads((tmp_path / "run/config.json").read_text("utf-8"))["flags"]["reference_batch_size"] == 128
 

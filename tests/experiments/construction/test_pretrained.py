@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from PIL import Image
 from testlib.commands import call, one_line
+from testlib.records import plain_record
 
 import ddjax
 from ddjax.cli import features, predict
 from ddjax.errors import InputError
-from ddjax.experiments import Settings
 from ddjax.experiments.construction.inputs import load_device_dataset
 from ddjax.experiments.construction.pretrained import record_models, use_recorded
 from ddjax.models import hub
@@ -90,7 +90,7 @@ def publish(cache, commit, words, absent=("modules.json", "sentence_bert_config.
 
 
 def test_a_run_keeps_its_revision(cache):
-    settings = Settings(dataset="texts.npz", models="some/model")
+    settings = plain_record(dataset="texts.npz", models="some/model")
     publish(cache, "a" * 40, ("good", "bad"))
     config = json.loads(json.dumps({"flags": settings.values(), "data": record_models(settings)}))
     publish(cache, "b" * 40, ("bad", "good"))
@@ -138,7 +138,7 @@ def test_texts_get_the_prefix_of_their_model(name, capsys):
     tokens = tokenizer([f"query: {text}" for text in TEXTS], return_tensors="pt")
     expected = transformers.AutoModel.from_pretrained(name)(**tokens).last_hidden_state.mean(1).detach()
     np.testing.assert_allclose(np.load("features.npz")["x_test"], expected, atol=1e-6)
-    settings = Settings(dataset="texts.npz", models=name)
+    settings = plain_record(dataset="texts.npz", models=name)
     np.testing.assert_array_equal(load_device_dataset(settings).x_test - 1, tokens["input_ids"])
     with use_recorded(upgrade_config({"flags": settings.values(), "data": {}}), {}):  # a run of an earlier version
         np.testing.assert_array_equal(load_device_dataset(settings).x_test - 1, tokenizer(TEXTS)["input_ids"])

@@ -11,7 +11,6 @@ from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.experiments.construction.profiles import PROFILES, Profile, load_profiles
 from ddjax.experiments.construction.timing import stage_order as timing_order
-from ddjax.settings.resolution import resolve_settings
 from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST
 from ddjax.storage.costs import dry_run_costs
@@ -105,7 +104,7 @@ def test_absent_devices_take_time_but_no_energy():
 
 def test_a_clock_knows_when_a_server_answers():
     def order(*flags):
-        return timing_order(resolve_settings(settings(*FAST, *flags)))
+        return timing_order(settings(*FAST, *flags))
 
     for name in ("fedavg", "fedprox", "scaffold", "ditto", "fedrep"):
         assert order(f"--algorithm={name}") == SERVER_FIRST

@@ -18,9 +18,15 @@ def test_the_reference_batch_follows_the_number_of_devices_within_a_sweep():
 
 
 @pytest.mark.parametrize(
-    ("flag", "mixing"), [("--devices=8", "tree"), ("--topology=ring", "average"), ("--participation=0.5", "average")]
+    ("flag", "mixing"),
+    [
+        ("--devices=8", "tree"),
+        ("--topology=ring", "tree"),
+        ("--topology=exponential", "average"),
+        ("--participation=0.5", "average"),
+    ],
 )
-def test_a_tree_is_recommended_only_without_a_chosen_graph_and_without_faults(flag, mixing):
+def test_a_tree_is_recommended_only_on_an_undirected_graph_without_faults(flag, mixing):
     assert recommended("mixing", "--algorithm=augmented_distillation", flag) == [mixing]
 
 
@@ -57,3 +63,8 @@ def test_a_default_run_recommends_no_other_partition_or_algorithm(capsys):
     assert "  partition  dirichlet, alpha 0.5: label skew" in overview
     for advice in ("  note ", "class_shares", "student_distillation", "recommended"):
         assert advice not in overview
+
+
+def test_one_given_step_replaces_the_recommended_epochs():
+    assert recommended("local_epochs", "--algorithm=fedavg") == [5]
+    assert recommended("local_epochs", "--algorithm=fedavg", "--local_steps=1") == [0]

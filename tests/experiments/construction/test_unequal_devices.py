@@ -1,11 +1,12 @@
 """On a CPU, fewer devices train at a time if their minibatches are large or their numbers of steps differ much."""
 
+import jax
 import numpy as np
 import pytest
 
 from ddjax.backend import strategies
-from ddjax.descriptions.overview import describe_experiment
 from ddjax.experiments import build
+from ddjax.learning.population import find_training_chunk
 
 UNEQUAL = [400, 40, 20, 10]
 
@@ -17,12 +18,17 @@ def build_fedavg(sizes, **settings):
     return build(dataset={"train": private, "test": test}, reference_dataset="none", **shared | settings)
 
 
+def find_chunk(experiment):
+    with jax.set_mesh(experiment.simulation.mesh):
+        return find_training_chunk(experiment.population, experiment.population.groups[0])
+
+
 def test_unequal_devices_train_in_sequence_and_learn_the_same():
     default = build_fedavg(UNEQUAL)
     vectorized = build_fedavg(UNEQUAL, device_chunk=4)
     assert default.population.sequential
     assert not vectorized.population.sequential
-    assert "trains 1 device at a time" in "".join(describe_experiment(default))
+    assert find_chunk(default) == 1
     assert str(default.simulation.traced.jaxpr) != str(vectorized.simulation.traced.jaxpr)
     np.testing.assert_allclose(default.run()[-1].loss, vectorized.run()[-1].loss, rtol=1e-5)
 
@@ -33,16 +39,16 @@ def test_devices_with_equally_many_steps_stay_vectorized(sizes, settings):
 
 
 @pytest.mark.parametrize(
-    ("settings", "cores", "words"),
+    ("settings", "cores", "chunk"),
     [
-        ({"batch_size": 32}, 1, "8 devices"),  # 12.8 kB each
-        ({"batch_size": 256}, 1, "1 device"),
-        ({"batch_size": 256}, 2, "4 devices"),
-        ({"batch_size": 256, "device_chunk": 16}, 1, "16 devices"),
+        ({"batch_size": 32}, 1, 8),  # 12.8 kB each
+        ({"batch_size": 256}, 1, 1),
+        ({"batch_size": 256}, 2, 4),
+        ({"batch_size": 256, "device_chunk": 16}, 1, 16),
     ],
 )
-def test_large_minibatches_shrink_the_default_chunk_only_for_training(monkeypatch, settings, cores, words):
+def test_large_minibatches_shrink_the_default_chunk_only_for_training(monkeypatch, settings, cores, chunk):
     monkeypatch.setattr(strategies, "available_cores", lambda: cores)
     experiment = build_fedavg([100] * 32, local_epochs=0, **settings)
-    assert f"trains {words} at a time" in "".join(describe_experiment(experiment))
+    assert find_chunk(experiment) == chunk
     assert experiment.population.groups[0].chunk >= 16

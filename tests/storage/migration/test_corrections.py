@@ -2,7 +2,7 @@
 
 import pytest
 
-from ddjax.experiments import Settings
+from ddjax.settings.record import Record
 from ddjax.storage.migration.corrections import find_corrections
 from ddjax.storage.migration.runs import upgrade_config
 
@@ -32,5 +32,5 @@ VIEWS = {"flags": {"feature_views": 2}, "data": {"reference": {"bytes_to_distrib
     ],
 )
 def test_a_correction_follows_from_what_a_run_used(record, job, words):
-    config = upgrade_config(record | {"flags": Settings().values() | record["flags"]})
+    config = upgrade_config(record | {"flags": Record().values() | record["flags"]})
     assert [words in correction.text for correction in find_corrections(config, job)] == ([True] if words else [])

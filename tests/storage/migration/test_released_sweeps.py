@@ -14,6 +14,7 @@ from testlib.released_files import ARCHIVES, copied, unpacked
 
 import ddjax
 from ddjax.reports import curves, read
+from ddjax.reports.sources import read_source
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
@@ -101,6 +102,38 @@ def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypat
     command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
     assert call(*command.replace("client_fraction", "participation").split()[2:], "--seeds=3") == 0
     assert_equal_to_twin(out, "1420d709", name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["named_graph", "regression", "choco_step"])
+def test_a_sweep_of_0_13_grows_with_the_values_that_it_had(tmp_path, monkeypatch, name):
+    out = copied("8e6817dc", f"sweeps/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
+    for seeds in (2, 3, 3):  # the first call writes the translation
+        assert call(*command.split()[2:], f"--seeds={seeds}") == 0
+    assert_equal_to_twin(out, "8e6817dc", name)
+
+
+@pytest.mark.slow
+def test_a_regression_of_0_13_without_a_finished_run_keeps_its_names_and_its_limits(tmp_path, monkeypatch):
+    out = copied("8e6817dc", "sweeps/regression", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    shutil.rmtree(out / "cells")
+    assert call(*json.loads((out / "sweep.json").read_text("utf-8"))["command"].split()[2:], "--seeds=3") == 0
+    assert_equal_to_twin(out, "8e6817dc", "regression")
+
+
+def test_the_tables_of_0_13_show_the_values_that_ran():
+    regression, compressed = (
+        read_source(unpacked("8e6817dc") / f"sweeps/{name}").results for name in ("regression", "named_graph")
+    )
+    assert regression["learning_rate"].min() > 0
+    assert {*regression.query("learning_rate != 0.02")["polyak_limit"]} == {0.5}
+    assert dict(zip(compressed["algorithm"], compressed["mixing"], strict=True)) == {
+        "dsgd": "average",
+        "choco": "choco",
+    }
 
 
 @pytest.mark.slow

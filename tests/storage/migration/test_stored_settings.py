@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
-from ddjax.settings import resolution
-from ddjax.settings.settings import Settings
+from ddjax.settings.checks import check_settings
+from ddjax.settings.record import Record
 from ddjax.storage.migration.runs import upgrade_flags
 
 # All settings that decided the numbers of a run of commit 442a648, at their defaults there.
@@ -49,20 +49,20 @@ FIRST_FORMAT = {
 
 
 def test_defaults_of_the_first_format_are_todays_but_for_the_learning_rate():
-    settings = Settings(**upgrade_flags(FIRST_FORMAT))
-    assert dataclasses.replace(settings, learning_rate=0.0) == Settings()
+    settings = Record(**upgrade_flags(FIRST_FORMAT))
+    assert dataclasses.replace(settings, learning_rate=None) == Record()
     assert settings.learning_rate == 0.05
 
 
 def test_fedmd_of_the_first_format_is_the_average_of_soft_decisions_at_a_server():
     assert upgrade_flags(FIRST_FORMAT | {"algorithm": "fedmd"})["algorithm"] == "server_distillation"
-    assert upgrade_flags(Settings(algorithm="fedmd").values()) == Settings(algorithm="fedmd").values()
+    assert upgrade_flags(Record(algorithm="fedmd").values()) == Record(algorithm="fedmd").values()
 
 
 @pytest.mark.parametrize("consensus", ["tracking", "neighbors"])
 def test_settings_that_had_no_effect_are_dropped_where_they_are_refused_today(consensus):
     idle = {"consensus_step_size": 0.3, "consensus_step_size_schedule": "cosine"}
-    resolution.check_settings(Settings(**upgrade_flags(FIRST_FORMAT | {"consensus": consensus} | idle)))
+    check_settings(Record(**upgrade_flags(FIRST_FORMAT | {"consensus": consensus} | idle)))
     assert upgrade_flags(FIRST_FORMAT | idle) == upgrade_flags(FIRST_FORMAT) | idle
 
 
