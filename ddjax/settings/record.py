@@ -173,16 +173,13 @@ class Record(Settings):
         """The `participation` if the algorithm samples its clients itself, and otherwise 1."""
         return self.participation if self.entry.samples_clients else 1.0
 
-    def update(self, decisions: Mapping[str, Decision], keeps_usage: bool = False) -> Self:
-        """Return a record with further decisions, which have the names of flags; `keeps_usage` keeps `used`."""
+    def update(self, decisions: Mapping[str, Decision]) -> Self:
+        """Return a record with further decisions, which have the names of flags."""
         if not decisions:
             return self
         values = {name: decision.value for name, decision in decisions.items()}
         keys = {field.name: key for key, field in select_parameters(self, values).items()}
-        record = type(self)(decisions={**self.decisions, **{keys.get(name, name): x for name, x in decisions.items()}})
-        if keeps_usage:
-            record._usage.extend(self._usage)
-        return record
+        return type(self)(decisions={**self.decisions, **{keys.get(name, name): x for name, x in decisions.items()}})
 
     def is_open(self, key: str) -> bool:
         """Return whether a setting is undecided; `local_steps` also decides its alternative, `local_epochs`."""

@@ -1236,7 +1236,7 @@ class Settings:
         return f"Settings({', '.join(f'{name}={value!r}' for name, value in self.list_keywords().items())})"
 
     def __reduce__(self) -> tuple:
-        return _unpickle_request, (cloudpickle.dumps(self.list_keywords()),)  # for local functions, as Optax has them
+        return _unpickle_request, (cloudpickle.dumps(vars(self)),)  # for local functions, as Optax has them
 
     def __eq__(self, settings: object) -> bool:
         """Compare the values; a Python object differs from a registered component of the same name."""
@@ -1277,8 +1277,10 @@ class Settings:
         return self.convert().values
 
 
-def _unpickle_request(keywords: bytes) -> Settings:
-    return Settings(**load_code(keywords))
+def _unpickle_request(attributes: bytes) -> Settings:
+    request = object.__new__(Settings)  # the constructor would import the files of `include`
+    vars(request).update(load_code(attributes))
+    return request
 
 
 def select_fields(read: Callable[[Field], T]) -> dict[str, T]:

@@ -161,7 +161,7 @@ def show_values_as_run(values: Mapping[str, Any], decisions: Mapping[str, Decisi
     for name, (value, origin, _) in decisions.items():
         if origin is Origin.FIXED and values.get(name, "") is None:
             fixed[name] = value
-        elif origin is Origin.DERIVED and name in values and values[name] != value:
+        elif origin is Origin.DERIVED and values.get(name) not in (None, value):
             automatic[name] = value
     return {**values, **automatic, **fixed, AUTOMATIC: "+".join(sorted(automatic)), FIXED: "+".join(sorted(fixed))}
 

@@ -265,7 +265,7 @@ def test_a_resumed_run_is_identical_to_the_bit(options, tmp_path):
 
 def test_a_run_without_a_clock_says_which_it_takes_and_draws_its_timeline(tmp_path, capsys, pictures):
     ddjax.train(**SMALL | {"verbose": True}, algorithm="fedasync", output_dir=tmp_path)
-    assert "clock=phones:1, because" in capsys.readouterr().out
+    assert "clock='phones:1', because" in capsys.readouterr().out
     assert pd.read_csv(tmp_path / "devices.csv").query("round == 6")["updates"].sum() == 6
     assert (tmp_path / "timeline.png").stat().st_size > 5000
 

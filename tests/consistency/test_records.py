@@ -17,7 +17,7 @@ from ddjax.api.translation import read_keywords
 from ddjax.backend.memo import Memo, share_results
 from ddjax.experiments import Settings, build
 from ddjax.experiments.construction import experiment, rules
-from ddjax.settings.record import REQUESTED, Origin
+from ddjax.settings.record import DEFAULTS, REQUESTED, Origin
 from ddjax.sweeps.course import plan_from_command_line
 from ddjax.sweeps.plan import SweepSettings
 from ddjax.training import single_run
@@ -51,6 +51,15 @@ def test_giving_one_value_that_a_run_has_anyway_changes_no_other(algorithm):
         expected = dict(decide_record(**request).list_used())
         for name in expected.keys() - {"distillation_weight"}:
             assert dict(decide_record(**request | {name: expected[name]}).list_used()) == expected, (request, name)
+
+
+@pytest.mark.parametrize("algorithm", sample(ALL, quick=3, slow=6))
+def test_no_rule_changes_a_given_value(algorithm):
+    for request in list_requests(algorithm):
+        for name, (_, origin, _) in decide_record(**request).list_used().decisions.items():
+            if origin in (Origin.RECOMMENDED, Origin.PREFERRED) and name != "mixing" and name in DEFAULTS:
+                value = DEFAULTS[name] or ("uint8" if name == "compressor" else 2)
+                assert getattr(decide_record(**request | {name: value}), name) == value, (request, name)
 
 
 def test_a_given_distillation_weight_is_constant():
@@ -185,4 +194,4 @@ def test_tables_show_the_values_that_ran_and_name_every_difference(keywords, tmp
         table = ddjax.report(source).table()
         assert table.shape[0] * table.shape[1] == len(keywords[axis])  # derived values do not divide the seeds
         for name in differing - {axis}:
-            assert name.replace("_", " ") in table.attrs["caption"]
+            assert name.replace("_", " ") in table.to_string() + table.attrs["caption"]

@@ -108,7 +108,7 @@ def test_settings_take_the_keyword_and_can_be_unpickled_without_the_file():
     content = pickle.dumps(changed)
     forget()
     assert pickle.loads(content).hops == 3
-    assert not hasattr(Settings(), "pull")
+    assert not hasattr(Settings(), "hops")
 
 
 @pytest.mark.parametrize(

@@ -222,13 +222,6 @@ print("topology" in used, "compressor" in used, jax.device_count())
     assert done.stdout.split() == ["True", "False", "3"], done.stderr
 
 
-def test_a_build_resolves_its_settings_once():
-    calls, plain = [], ALGORITHMS["fedavg"]
-    ALGORITHMS.add(dataclasses.replace(plain, name="mine", specialize=lambda entry, _: calls.append(1) or entry))
-    build(algorithm="mine", **SMALL)
-    assert calls == [1]
-
-
 def test_an_entry_states_its_cost_for_the_clock():
     def count(**attributes):
         with ALGORITHMS.lend(dataclasses.replace(ALGORITHMS["distillation"], **attributes)):

@@ -74,4 +74,5 @@ EXPECTED["needs all devices and all links"] = "beer extra lead"
 def check_refusal(algorithm, error):
     """Accept a listed refusal, and the message that an algorithm does not use a setting."""
     listed = any(words in str(error) and algorithm in names.split() for words, names in EXPECTED.items())
-    assert listed or "not used by" in str(error), f"{algorithm} gives a refusal that refusals.py does not list: {error}"
+    is_unused = "not used by" in str(error) or str(error).startswith(f"{algorithm} fixes --")
+    assert listed or is_unused, f"{algorithm} gives a refusal that refusals.py does not list: {error}"

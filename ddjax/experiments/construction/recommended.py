@@ -9,7 +9,7 @@ from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.errors import InputError
 from ddjax.experiments.construction.preferences import build_first_graph, summarize_data
 from ddjax.networks.faults import all_symmetric
-from ddjax.settings.parameters import make_key
+from ddjax.settings.parameters import select_parameters
 from ddjax.settings.presets import resolve_preset
 from ddjax.settings.record import DEFAULTS, Decision, Decisions, Origin, Record
 from ddjax.settings.settings import select_fields
@@ -28,8 +28,9 @@ def recommend(settings: Record, sources: Any) -> Decisions:
     for cause, names in _DISPLACES.items():
         if not settings.is_open(cause) and getattr(settings, cause) != values.get(cause, DEFAULTS[cause]):
             displaced.update(names)
+    keys = {field.name: key for key, field in select_parameters(settings).items()}
     for name, value in values.items():
-        is_open = name not in displaced and settings.is_open(make_key(name, settings))
+        is_open = name not in displaced and settings.is_open(keys.get(name, name))
         if is_open and (value := _choose_value(settings, name, value)) is not None:
             yield name, Decision(value, Origin.RECOMMENDED, f"it is recommended for {settings.algorithm}")
 

@@ -91,7 +91,7 @@ def apply_rules(settings: Record, context: Any, *stages: Stage) -> Record:
     """Evaluate the rules of these stages in their order; `context` is what `Stage` says that they need."""
     for stage, rule in RULES:
         if stage in stages:
-            settings = settings.update(dict(rule(settings, context)), keeps_usage=stage is Stage.BUILD)
+            settings = settings.update(dict(rule(settings, context)))
     return settings
 
 

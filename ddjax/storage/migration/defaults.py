@@ -41,7 +41,8 @@ def keep_consensus_step(flags: Mapping[str, Any], config: Mapping[str, Any]) -> 
 
 def has_halved_limit(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> bool:
     """Return whether a run got half of its stored `polyak_limit`, as regressions at the default rate did until 0.13."""
-    is_regression = config.get("data", {}).get("task") == "regression"
+    data = config.get("data", {})
+    is_regression = data["own_loss"]["outputs"] != "logits" if "own_loss" in data else data.get("task") == "regression"
     has_default_rate = flags.get("learning_rate") == 0 and "learning_rate" in config.get("picked", {})
     return release >= 6 and is_regression and has_default_rate and bool(flags.get("polyak_limit"))
 

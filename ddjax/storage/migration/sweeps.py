@@ -6,7 +6,7 @@ only added, and has checksums. Only `sweep.json` is written anew.
 
 import dataclasses
 import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -49,35 +49,29 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     plan = dict(stored) if "format" in stored else _translate_plan(stored, folder, origin)
     cells = {name: dict(values) for name, values in plan["cells"].items()}
     restored = dict(plan.get(KEPT, {}))
-    find_sample = _make_sampler(cells, folder)
+    finished = {repr(x | {"seed": 0}): name for name, x in cells.items() if (folder / "cells" / name).is_dir()}
     for name, values in cells.items():
-        if "study_settings" in values:
+        if "study_settings" in values or not (values.get("polyak_limit") or values.get("choco_step_size")):
             continue
-        if values.get("polyak_limit") and has_halved_limit(values, origin.defaults, find_sample(values)):
+        sibling = finished.get(repr(values | {"seed": 0}), name)
+        config = load_stored_config(folder / "cells" / name) or load_stored_config(folder / "cells" / sibling)
+        if has_halved_limit(values, origin.defaults, config):
             values["polyak_limit"] /= 2
-        if values.get("choco_step_size") and (step := keep_consensus_step(values, find_sample(values))):
+        if step := keep_consensus_step(values, config):
             values |= step
             restored[name] = [*restored.get(name, ()), *step]
     return plan | {"cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
-
-
-def _make_sampler(
-    cells: Mapping[str, Mapping[str, Any]], folder: Path
-) -> Callable[[Mapping[str, Any]], dict[str, Any]]:
-    """Make a function from the values of a run to the stored record of a finished run with the same texts."""
-    finished = {_identify_texts(values): name for name, values in cells.items() if (folder / "cells" / name).is_dir()}
-    read_sample = functools.cache(lambda name: load_stored_config(folder / "cells" / name) if name else {})
-    return lambda values: read_sample(finished.get(_identify_texts(values)))
 
 
 def _translate_plan(stored: Mapping[str, Any], folder: Path, origin: Origin) -> dict[str, Any]:
     """Translate a plan of the first or the second format into the third."""
     is_first = "began" in stored or origin.format == 1
     cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
-    find_sample = _make_sampler(cells, folder)
+    finished = {_identify_texts(values): name for name, values in cells.items() if (folder / "cells" / name).is_dir()}
+    read_sample = functools.cache(lambda name: load_stored_config(folder / "cells" / name) if name else {})
     restored = {}
     for name, values in cells.items():
-        sample = find_sample(values)
+        sample = read_sample(finished.get(_identify_texts(values)))
         defaults = find_earlier_defaults(values, origin.defaults, sample)
         if "study_settings" in values or sample.get("data", {}).get("task") == "regression":
             defaults.pop("learning_rate", None)  # which differs between seeds
@@ -124,7 +118,8 @@ def _upgrade_values(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 def list_needed_configs(stored: Mapping[str, Any]) -> list[str]:
     """Return the runs whose `config.json` `upgrade_plan` needs, besides one of all that differ only in numbers."""
     if "format" in stored:
-        return []
+        runs = stored["cells"] if stored["format"] < FORMAT else {}
+        return [name for name, values in runs.items() if values.get("choco_step_size")]
     runs = {name: {"algorithm": "", **values} for name, values in stored.get("cells", {}).items()}
     return [name for name, flags in runs.items() if flags["algorithm"] == "fedmd" or reset_replaced_settings(flags)]
 

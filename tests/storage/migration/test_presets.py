@@ -35,7 +35,7 @@ def test_the_default_weight_depends_on_augmentation_unless_it_is_given(tmp_path,
     assert build(**settings | {"algorithm": "augmented_distillation"}).settings.distillation_weight == 10
     ddjax.train(**settings | {"verbose": True}, output_dir=tmp_path)
     assert read_weight(tmp_path) == 6
-    assert "the default distillation_weight is 6" in capsys.readouterr().out
+    assert "distillation_weight=6, because" in capsys.readouterr().out
     results = ddjax.sweep(**settings | {"augment": ["", "crop:1"]})
     assert results.groupby("augment")["distillation_weight"].max().to_dict() == {"": 10, "crop:1": 6}
 
