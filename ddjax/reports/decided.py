@@ -29,22 +29,16 @@ def set_decided_aside(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def name_common_values(tables: Sequence[pd.DataFrame], names: Sequence[str]) -> list[pd.DataFrame]:
-    """Replace `auto` by the value that it stands for in all tables, or by a blank if nothing else is known."""
-    replacements = {}
+    """Replace `auto` by its value if all tables agree on one, or by a blank if the setting has no known value."""
+    tables = [table.copy() for table in tables]
     for name in names:
         column = AS_DECIDED.format(name)
-        values = {text for table in tables if column in table for text in table.loc[table[name] == AUTO, column]} - {""}
-        texts = {text for table in tables for text in table.get(name, ())}
-        if AUTO not in texts or not any(column in table for table in tables):
-            continue
-        if len(values) == 1 or not (values or texts - {AUTO, ""}):
-            replacements[name] = min(values, default="")
-    return [
-        table.assign(
-            **{name: table[name].mask(table[name] == AUTO, x) for name, x in replacements.items() if name in table}
-        )
-        for table in tables
-    ]
+        automatic = [table for table in tables if column in table]
+        decided = {text for table in automatic for text in table.loc[table[name] == AUTO, column]} - {""}
+        is_given = any({*table.get(name, ())} - {AUTO, ""} for table in tables)
+        for table in automatic if len(decided) == 1 or not (decided or is_given) else ():
+            table.loc[table[name] == AUTO, name] = min(decided, default="")
+    return tables
 
 
 def show_decided(runs: pd.DataFrame, names: Sequence[str]) -> pd.DataFrame:

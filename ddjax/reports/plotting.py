@@ -1,6 +1,5 @@
 """Turns the arguments of `ddjax.plot` into a figure."""
 
-import json
 import os
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -179,13 +178,8 @@ def _check_roles(x: str, col: str) -> None:
 
 
 def _with_spectral_gaps(results: ResultTable) -> ResultTable:
-    """Read the gaps that the tables of sweeps lacked until 0.7; raise `InputError` if no run has one."""
+    """Give each run its spectral gap as a number; raise `InputError` if no run has one."""
     gaps = results.cells.reindex(columns=[GAP])[GAP].astype(float)
-    for run in gaps.index[gaps.isna() & gaps.index.isin(results.folders)]:
-        try:
-            gaps[run] = float(json.loads((results.folders[run] / "summary.json").read_text("utf-8"))[GAP])
-        except (OSError, ValueError, KeyError, TypeError):  # the run has no graph
-            continue
     if gaps.isna().all():
         raise InputError("no run has a spectral gap, because none mixes over a graph without losing messages")
     return results._replace(cells=results.cells.assign(**{GAP: gaps}))

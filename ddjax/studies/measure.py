@@ -16,8 +16,7 @@ from ddjax.backend import sharding, strategies
 from ddjax.backend.footprint import operation_count
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
-from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import Experiment, build_experiment
+from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.sparse import is_sparse
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.server import server
@@ -81,32 +80,6 @@ class StudyProgress(Protocol):
         """Report that a run has ended, with a short `result`; `ran` says whether it completed all its rounds."""
 
 
-def run_curve(
-    cells: Sequence[SweepRun], label: str, derived: dict[str, float], study: StudySettings, display: StudyProgress
-) -> Curve:
-    """Run one configuration with each of its seeds, and return the measured convergence curve.
-
-    Args:
-      cells: one run per seed.
-      label: label of the curve.
-      derived: `learning_rate` and `rounds` by name, if ddjax derived them from theory.
-      study: settings of the study.
-      display: receiver of the progress of each run.
-    """
-    measured, like = [], None
-    for cell in cells:
-        display.begin(cell)
-        experiment = build_experiment(
-            with_objective(cell.settings, study), sharding.make_device_mesh(jax.local_devices()[:1]), like
-        )
-        display.train(cell)
-        with execution.precision_scope(cell.settings):
-            measured += measure_runs([cell], [experiment], study)
-        like = experiment.simulation
-        display.end(cell, f"step size {measured[-1].facts['result']['step_size']:.3g}", ran=True)
-    return assemble_curve(cells, label, derived, study, measured)
-
-
 class Measured(NamedTuple):
     """Results of one run: quantities `[T]` and `[T, N]` by name, and metadata whose lists are joined over seeds."""
 
@@ -118,7 +91,7 @@ class Measured(NamedTuple):
 def assemble_curve(
     cells: Sequence[SweepRun], label: str, derived: dict[str, float], study: StudySettings, runs: Sequence[Measured]
 ) -> Curve:
-    """Stack the results of the seeds of one configuration; the other arguments are those of `run_curve`."""
+    """Stack the results of the seeds of one configuration; `derived` has the values that come from theory."""
     facts = {
         name: [item for run in runs for item in run.facts.get(name, ())] if isinstance(value, list) else value
         for name, value in runs[0].facts.items()

@@ -89,21 +89,10 @@ class Estimate(NamedTuple):
     replicated: int = 0
 
 
-def estimate_run(cell: SweepRun, accelerator: jax.Device, say: Callable[[str], None] = lambda text: None) -> Estimate:
-    """Build a run's experiment on `accelerator`, and estimate the run's FLOPs, compilation time and peak memory.
-
-    With `autotune`, the estimate is for the fastest execution strategies, and `say` gets the progress of the search.
-
-    Raises:
-      InputError: the run cannot be built, or it needs more memory than there is.
-    """
-    return estimate_experiment(build_first_run(cell, sharding.make_device_mesh([accelerator]), say))
-
-
 def build_first_run(
     cell: SweepRun, mesh: jax.sharding.Mesh, say: Callable[[str], None], like: Simulation | None = None
 ) -> Experiment:
-    """Build and check the experiment for `estimate_run`."""
+    """Build and check the experiment whose costs are estimated; `say` gets the progress of `autotune`."""
     try:
         experiment = build_experiment(cell.settings, mesh, like, tuning_options=TuningOptions(say))
         capacity.check_and_describe_memory(experiment.simulation)

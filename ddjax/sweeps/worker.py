@@ -383,7 +383,7 @@ def _run_file_digests(run: SweepRun) -> dict[str, str]:
 def estimate_on_worker(
     cell: SweepRun, report: Callable[[str, RunUpdate], None] = lambda name, report: None, job: Job = TRAINING
 ) -> tuple[estimates.Estimate, float]:
-    """Estimate the costs of a run (see `estimates.estimate_run`), and measure the speed of its accelerators."""
+    """Estimate the costs of a run (see `estimates.estimate_experiment`), and measure the speed of its accelerators."""
     choices = job.spreading if len(_accelerators) > 1 else job.spreading[-1:]
     *preferred, last = itertools.product(choices, (True, False))
     for spread, keeps_caches in preferred:

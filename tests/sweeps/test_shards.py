@@ -16,6 +16,7 @@ from testlib.commands import cells, one_line
 from testlib.commands import sweep as call
 
 import ddjax
+from ddjax.backend.sharding import make_device_mesh
 from ddjax.cli import status
 from ddjax.errors import InputError
 from ddjax.sweeps import estimates, shards
@@ -66,7 +67,9 @@ def test_a_division_stays_when_the_sweep_grows_and_another_size_divides_the_rema
 def test_the_work_follows_the_devices_and_no_execution_strategy():
     def work(*flags):
         (run,) = cells(*TINY, "--models=cnn", "--rounds=1000", "--eval_every=1000", "--eval_examples=10", *flags)
-        return estimates.estimate_run(run, jax.devices()[0]).work
+        return estimates.estimate_experiment(
+            estimates.build_first_run(run, make_device_mesh(jax.devices()[:1]), print)
+        ).work
 
     assert work("--devices=64") == pytest.approx(4 * work("--devices=16"), rel=0.1)
     assert work("--convolution=native", "--mixing_product=dense") == work("--convolution=products", "--device_chunk=1")

@@ -518,10 +518,8 @@ def _supply_server_options(
 
 def _check_arguments(function: Callable, /, *arguments: Any, **keywords: Any) -> None:
     """Raise `InputError` if the function of an algorithm does not take the arguments that its entry gives it."""
-    renamed = getattr(function, "renamed_parameters", {})
-    current = {renamed.get(name, name): value for name, value in keywords.items()}
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*arguments, **current)
+        inspect.signature(function, follow_wrapped=False).bind(*arguments, **keywords)
     except TypeError as error:
         raise InputError(
             f"{locate_function(function)}: {error}; after the population, the function must take the keys of the "
