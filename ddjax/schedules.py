@@ -125,6 +125,14 @@ SCHEDULES.add(Entry("exponential", exponential, (_FACTOR,)))
 SCHEDULES.add(Entry("steps", step_decay, (_FACTOR, Argument("ROUNDS", _parse_boundaries))))
 
 
+def name_time_constant(spec: str, rounds: int) -> str:
+    """Return a schedule's name with its time constant in a run of so many rounds, if the name leaves that open."""
+    choice = SCHEDULES.parse(spec)
+    if _TAU not in choice.entry.arguments or not choice.build().stretches:
+        return spec
+    return f"{spec}:{choice.build().tau(rounds):.15g}"
+
+
 def build_schedule(spec: str) -> Schedule:
     """Make the schedule named by `spec`.
 

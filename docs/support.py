@@ -43,7 +43,7 @@ def make_problem(dataset):
 def check_run(algorithm, changes):
     """Raise `InputError` if a run of the algorithm would refuse these settings."""
     values = {"algorithm": algorithm} | USUAL | NEEDS.get(algorithm, {}) | changes
-    settings = check_settings(decide(Sources(mark_given(values), prefers=False)))
+    settings = check_settings(decide(Sources(mark_given(values))))
     values = factory.collect_hyperparameters(settings)
     mixer = factory.build_mixer(settings.entry.mixes, settings, values)
     topology = factory.build_run_topology(settings, mixer)

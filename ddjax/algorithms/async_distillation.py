@@ -9,9 +9,8 @@ import jax.numpy as jnp
 import optax
 
 from ddjax.algorithms import events
-from ddjax.algorithms.preferences import FOR_SOFT_DECISIONS
+from ddjax.algorithms.preferences import FOR_MANY_CLASSES, GROWING_WINDOW
 from ddjax.algorithms.registry import ALGORITHMS, TRAINING, AlgorithmEntry
-from ddjax.algorithms.weaknesses import warn_of_rare_draws
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.backend.sharding import pad_to_shards, replicate_stacked
 from ddjax.learning import Population, draw_without_replacement, round_keys
@@ -47,12 +46,25 @@ class State(NamedTuple):
     activity: events.Activity
 
 
+def _choose_rows(order: jax.Array, jobs: jax.Array, count: int, draws_per_example: int) -> tuple[jax.Array, jax.Array]:
+    """Return the examples `[N, b]` of the jobs with the numbers `jobs` `[N, 1]`, and which were seen before."""
+    size = len(order)
+    period = max(draws_per_example, 1)
+    newest = jobs // period  # number of the latest minibatch that has joined
+    is_growing = newest < -(-size // count)
+    is_new = is_growing & (jobs % period == 0)
+    batch = jnp.where(is_new, newest, jobs % jnp.where(is_growing, newest + 1, size))
+    places = batch * count + jnp.arange(count)
+    return order[places % size], ~is_new | (places >= size)
+
+
 def async_distillation(
     population: Population,
     *,
     reference_batch_size: int,
     consensus_step_size: optax.ScalarOrSchedule = 0.5,
     compressor: Compressor | None = None,
+    draws_per_example: int = 0,
 ) -> Algorithm:
     """Distributed distillation without waiting; devices store estimates as in Bistritz et al. (NeurIPS 2020).
 
@@ -76,6 +88,8 @@ def async_distillation(
       reference_batch_size: `b`, number of reference examples in each job.
       consensus_step_size: `ζ > 0`, a number or a schedule over rounds.
       compressor: compression of messages. A compressed message contains the change of the estimate.
+      draws_per_example: `D`; if it is positive, only every `D`-th job takes new examples, until all have been taken.
+        The other jobs revisit earlier examples in turn, so that their estimates lag less.
 
     Raises:
       InputError: `Algorithm.check` raises this error for a changing graph or an unsuitable reference set.
@@ -128,14 +142,10 @@ def async_distillation(
         keys = round_keys(key)
         matrix = problem.network.at_round(keys.graph, state.round).sent
         queue, activity, ended = events.take_until_repeat(keys.graph, pace(problem), state.queue, state.activity)
-        first = state.activity.updates[:, None] % len(state.order) * reference_batch_size
-        rows, next_rows = (
-            state.order[(first + job * reference_batch_size + jnp.arange(reference_batch_size)) % len(state.order)]
-            for job in (0, 1)
-        )
+        jobs = state.activity.updates[:, None]
+        rows, seen = _choose_rows(state.order, jobs, reference_batch_size, draws_per_example)
+        next_rows, _ = _choose_rows(state.order, jobs + 1, reference_batch_size, draws_per_example)
         targets = jnp.clip(state.targets, *population.groups[0].learner.task.bounds)
-        jobs = jnp.minimum(state.activity.updates[:, None], len(state.order))
-        seen = jobs * reference_batch_size + jnp.arange(reference_batch_size) >= len(state.order)
         options = [{"target_weights": seen[members].astype(float)} for _, members in population.members()]
         arguments = keys.train, state.round, state.devices, problem, problem.reference, targets
         devices, phase = students.train(*arguments, active=ended, mask=rows, options=options if starts_own else None)
@@ -186,7 +196,9 @@ ALGORITHMS.add(
     AlgorithmEntry(
         "async_distillation",
         async_distillation,
-        settings={name: name for name in ("reference_batch_size", "consensus_step_size", "compressor")},
+        settings={
+            name: name for name in ("reference_batch_size", "draws_per_example", "consensus_step_size", "compressor")
+        },
         uses=(
             *TRAINING,
             *ON_GRAPH,
@@ -209,8 +221,7 @@ ALGORITHMS.add(
         family="asynchronous",
         contents={"value": "estimates of {batch} {decisions}"},
         title="Asynchronous distillation",
-        prefers=FOR_SOFT_DECISIONS,
-        warnings=(warn_of_rare_draws,),
+        prefers={**FOR_MANY_CLASSES, "draws_per_example": GROWING_WINDOW},
         # A higher temperature flattens the loss, so that several local steps do not overshoot with a constant weight.
         recommended={
             "divergence": "kl",

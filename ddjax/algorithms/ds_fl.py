@@ -74,20 +74,26 @@ def ds_fl(
     return build_protocol(Setup(population, compressor, reference_batch_size), step, check=check)
 
 
-def _choose_temperature(settings: Any, data: DataSize) -> float | None:
-    """Return a temperature that falls with the number of classes, from the paper's 0.1 for ten classes."""
-    return float(f"{0.1 / math.log10(data.classes) ** 2:.1g}") if data.classes > 10 else None
+def _choose_temperature(settings: Any, data: DataSize) -> float:
+    """Return a temperature that falls with the number of classes `K`, from the paper's 0.1 for ten classes.
+
+    Sharpening multiplies a small bias toward one class by `1 / (K T)`. Clipped steps are too weak to remove such a
+    bias, so with DP-SGD, this factor is at most ½.
+    """
+    temperature = float(f"{0.1 / math.log10(max(data.classes, 10)) ** 2:.1g}")
+    return max(temperature, float(f"{2 / data.classes:.2g}")) if settings.epsilon and data.classes else temperature
 
 
 def _warn_of_flat_targets(run: Any) -> str:
     """Warn if a certain soft decision keeps too little probability after sharpening."""
     classes = run.population.groups[0].learner.task.width or run.facts["outputs"]
     temperature = run.settings.sharpening_temperature
-    if (classes - 1) * math.exp(-0.5 / temperature) <= 0.5:
+    default = _choose_temperature(run.settings, DataSize(classes))
+    if temperature <= default or (classes - 1) * math.exp(-0.5 / temperature) <= 0.5:
         return ""
     return (
         f"with {classes:,} classes, --sharpening_temperature={temperature:g} flattens the targets of ds_fl instead of "
-        f"sharpening them; try {_choose_temperature(run.settings, DataSize(classes, 0))}"
+        f"sharpening them; try {default}"
     )
 
 
@@ -107,7 +113,9 @@ ALGORITHMS.add(
         recommended={"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
         prefers={
             "local_epochs": ONE_EPOCH,
-            "sharpening_temperature": Preference(_choose_temperature, "a higher one flattens targets of many classes"),
+            "sharpening_temperature": Preference(
+                _choose_temperature, "it suits the number of classes and the private steps"
+            ),
         },
         warnings=(
             _warn_of_flat_targets,

@@ -66,7 +66,7 @@ def fed_distill(
         sent = upload_class_means(net, "class mean", class_means.to_class_means(*collected))
         return {"server": class_means.average_class_means(sent, state.server)}
 
-    return build_protocol(Setup(population, compressor), step, start, SHARED)
+    return build_protocol(Setup(population, compressor, common_start=True), step, start, SHARED)
 
 
 def _sum_soft_decisions(seen: Activations, weights: jax.Array) -> tuple[jax.Array, jax.Array]:

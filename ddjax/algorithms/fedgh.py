@@ -75,7 +75,7 @@ def fedgh(
         net.devices = heads.write(net.devices, jax.tree.map(lambda leaf: leaf[0], received))
         return {"server": head}
 
-    return build_protocol(Setup(population, compressor), step, start, SHARED)
+    return build_protocol(Setup(population, compressor, common_start=True), step, start, SHARED)
 
 
 def _head_loss(head: Head, means: jax.Array, labels: jax.Array) -> jax.Array:

@@ -65,7 +65,7 @@ def fedproto(
     def combine(key: jax.Array, sent: ClassMeans, former: ClassMeans, server: tuple) -> tuple[ClassMeans, tuple]:
         return class_means.average_class_means(sent, former), server
 
-    return _build_prototypes(Setup(population, compressor), "fedproto", extra_loss_weight, combine)
+    return _build_prototypes(Setup(population, compressor, common_start=True), "fedproto", extra_loss_weight, combine)
 
 
 def fedtgp(
@@ -131,7 +131,9 @@ def fedtgp(
         params = class_means.fit_to_class_means(loss, params, key, sent, *schedule)
         return ClassMeans(generate(params), jnp.ones_like(present)), params
 
-    return _build_prototypes(Setup(population, compressor), "fedtgp", extra_loss_weight, combine, init)
+    return _build_prototypes(
+        Setup(population, compressor, common_start=True), "fedtgp", extra_loss_weight, combine, init
+    )
 
 
 def _distances(a: jax.Array, b: jax.Array) -> jax.Array:

@@ -76,7 +76,7 @@ def fml(population: Population, *, mutual_weight: float = 0.5, compressor: Compr
         net.devices = install(net.devices, params)
         return {"server": (params, residuals)}
 
-    return build_protocol(Setup(population, compressor), step, start, SHARED)
+    return build_protocol(Setup(population, compressor, common_start=True), step, start, SHARED)
 
 
 ALGORITHMS.add(

@@ -53,7 +53,7 @@ def lg_fedavg(population: Population, *, compressor: Compressor | None = None) -
         net.devices = heads.write(net.devices, head)
         return {"server": (head, residuals)}
 
-    return build_protocol(Setup(population, compressor), step, start, SHARED)
+    return build_protocol(Setup(population, compressor, common_start=True), step, start, SHARED)
 
 
 ALGORITHMS.add(

@@ -77,10 +77,9 @@ TRAITS = {
 
 
 class DataSize(NamedTuple):
-    """The numbers of `classes`, which is 0 in regression, and of `reference` examples."""
+    """The number of `classes` of a dataset, which is 0 if its targets are no class labels."""
 
     classes: int
-    reference: int
 
 
 class MethodSize(NamedTuple):
@@ -146,8 +145,7 @@ class AlgorithmEntry(ConfiguredEntry):
       recommended: mapping from the names of settings to the values that the algorithm's authors recommend. The flag
         `--recommended` applies these values. Built-in entries have those of the paper's main experiment, without what
         depends on the task: the batch size, and the learning rate of plain SGD. As in `defaults`, a value may be a
-        function of the settings. A dictionary with the keys `value` and `min_classes` applies only to data with at
-        least that many classes. A dictionary with the keys `first_suitable` and `with_augment` lists consensus rules,
+        function of the settings. A dictionary with the keys `first_suitable` and `with_augment` lists consensus rules,
         the best first, for runs without and with augmentation.
       prefers: mapping from the names of settings to the `Preference` that applies unless the user or
         `--recommended` gives a value. The value is part of the run's name in a sweep.

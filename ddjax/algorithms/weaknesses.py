@@ -7,11 +7,10 @@ from typing import Any
 import jax
 
 from ddjax.algorithms.consensus.rule import find_rule
-from ddjax.algorithms.preferences import FEWEST_DRAWS
 from ddjax.learning.projection import is_linear_in_parameters
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.compression import COMPRESSORS, Compressor, round_to_bits, waive_contraction
-from ddjax.mixing.layers import find_compressor, is_plain_mean
+from ddjax.mixing.layers import find_compressor
 from ddjax.mixing.predictions import erases_soft_decisions, is_coarser
 from ddjax.types import Mixer
 
@@ -51,35 +50,6 @@ def warn_of_common_test_set(run: Any) -> str:
         return ""
     name = run.settings.entry.name
     return f"{name} is meant for each device's own classes; add --private_test=0.25 to test it on these"
-
-
-def warn_of_rare_draws(run: Any) -> str:
-    """Warn if the stored targets of distillation stay near their start, because their examples are rarely drawn."""
-    settings = run.settings
-    size = len(run.problem.reference)
-    batch_size = settings.reference_batch_size or size
-    draws = settings.rounds * batch_size / size
-    if batch_size >= size or not 0 < draws < FEWEST_DRAWS:
-        return ""
-    if analysis := run.algorithm.rule:
-        outline = analysis.outline(run.problem)
-        has_targets = outline.trains_on_targets or outline.epochs
-        if outline.predicts_first or not has_targets:
-            return ""
-    remedy = "raise --rounds or --reference_batch_size, or lower --reference_size"
-    if "consensus" in settings.used and run.problem.known is None and _takes_any_rule(get_mixer(run)):
-        if settings.augment or find_rule("fresh_tracking").can_oscillate(run.topology):
-            remedy += ", or use --consensus=neighbors, which stores no targets"
-        else:
-            remedy = f"use --consensus=fresh_tracking, the usual choice of --recommended, or {remedy}"
-    return (
-        f"{settings.algorithm} draws each reference example fewer than {FEWEST_DRAWS} times, so its distillation "
-        f"targets lag far behind; {remedy}"
-    )
-
-
-def _takes_any_rule(mixer: Mixer) -> bool:
-    return is_plain_mean(mixer) and "biased" not in mixer.traits
 
 
 def warn_of_oscillation(run: Any) -> str:

@@ -35,7 +35,7 @@ def plot(
     Args:
       *results: what `report` takes, or one study or its folder.
       x: `round`; `traffic`, in MB per device; the simulated `time`; any other column of the results; any setting; or
-        `spectral_gap`. Against a setting or the gap, the figure shows the last evaluation.
+        `spectral_gap` or `label_skew`. Against a setting or one of these two, the figure shows the last evaluation.
       y: any column of the results, such as `accuracy_min` or `loss`; by default, the mean score.
       hue: setting that the colours show. The default is the algorithm or, in a sweep of one algorithm, the next
         setting. Here and in `x`, `style`, `col` and `where`, `model` splits a mean score by architecture.

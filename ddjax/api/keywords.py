@@ -134,6 +134,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     detector: Texts
     confidence_threshold: Numbers
     reference_batch_size: Integers
+    draws_per_example: Integers
     loss: Any
     optimizer: Any
     learning_rate: Any

@@ -52,7 +52,7 @@ _curve = partial(setting, section="Curve", is_main=True)
 class _CurveSettings:
     """Arguments of `ddjax.plot`."""
 
-    x: str = _curve("round", "The x axis: round, traffic, time, spectral_gap, or any setting, such as devices.")
+    x: str = _curve("round", "The x axis: round, traffic, time, spectral_gap, label_skew, or any setting.")
     y: str = _curve("", "Any column of the results, such as accuracy_min or loss; default: the mean score.")
     hue: str = _curve("", "Setting that the colours show, or model for the architecture; default: the algorithm.")
     style: str = _curve("", "Setting that the dashes show; default: the next setting that varies.")

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 
 import numpy as np
+from scipy import sparse
 
 from ddjax.data.copies import hash_rows
 from ddjax.data.dataset import TARGET_FIELDS, Dataset
@@ -47,6 +48,7 @@ class Inputs(TypedDict):
       names: names of the columns of a DataFrame that was given as the array `x`.
       feature_extractor: fields of the `FeatureExtractor` with which `ddjax features` computed the inputs.
       as_given: present if the data were read for a user's loss, so that nothing is scaled or renumbered by default.
+      mean_square: present if the inputs stay sparse; their variance plus three times their squared mean.
       fields: present if the inputs are packed; the path, the shape and the dtype of each of their arrays.
       target_fields: the same for packed targets.
     """
@@ -63,6 +65,7 @@ class Inputs(TypedDict):
     padding: NotRequired[list[Any]]
     documents: NotRequired[bool]
     signals: NotRequired[bool]
+    mean_square: NotRequired[float]
     channels: NotRequired[list[str]]
     keeps_jpeg_padding: NotRequired[bool]
     resized: NotRequired[bool]
@@ -129,6 +132,8 @@ class Metadata(TypedDict):
       reference: the reference set.
       duplicates: number of test examples with the same input and target as a private or reference example.
       notes: messages to the user about anything that may be unexpected.
+      label_skew: the share of a device's most frequent class among its examples, as a mean over devices; `None` without
+        class labels, and with differential privacy.
       owners: owners of each device's examples, if the partition is by owner and the owners have names.
       digest: digest of the data and the graph. This entry and the entries below it are added when an experiment is
         built.
@@ -153,6 +158,7 @@ class Metadata(TypedDict):
     reference: ReferenceRecord
     duplicates: int
     notes: list[str]
+    label_skew: float | None
     typical: NotRequired[dict[str, Any]]
     owners: NotRequired[Owners]
     digest: NotRequired[str]
@@ -224,7 +230,20 @@ def describe_problem(
         if options.evaluate_on == "training"
         else _count_duplicates(dataset, np.concatenate([rows.private, rows.reference]), rows.test),
         notes=[],
+        label_skew=_measure_label_skew(problem) if dataset.has_labels and not options.privacy else None,
     )
+
+
+def _measure_label_skew(problem: Problem) -> float | None:
+    labels = np.asarray(problem.y)
+    if labels.ndim != 1:
+        return None
+    counts = np.asarray(problem.private_counts)
+    indices = np.asarray(problem.private_indices)
+    held = labels[indices[np.arange(indices.shape[1]) < counts[:, None]]]
+    devices = np.repeat(np.arange(len(counts)), counts)
+    histograms = sparse.coo_array((np.ones(len(held)), (devices, held))).tocsr()
+    return float(np.mean(histograms.max(axis=1).toarray().ravel() / counts))
 
 
 def describe_inputs(dataset: Dataset) -> Inputs:

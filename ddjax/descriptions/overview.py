@@ -437,19 +437,14 @@ def _describe_consensus(experiment: Experiment) -> str:
 
 def _describe_reference_batch(experiment: Experiment) -> str:
     """Describe how many reference examples are drawn per round; an empty text if the algorithm draws none."""
-    settings = experiment.settings
     if "reference_batch_size" not in experiment.settings.used:
         return ""
     total = len(experiment.problem.reference)
     drawn = _reference_batch(experiment)
-    draws = settings.rounds * drawn / total
-    times = f"{draws:,.0f}" if draws >= 10 else f"{draws:.2g}"
     if "asynchronous" in experiment.settings.entry.traits:
         return f"; {drawn:,} of the {total:,} reference examples per job"
     views = f", with the views {experiment.settings.views}" if "views" in experiment.settings.used else ""
-    return (
-        f"; {drawn:,} of the {total:,} reference examples per round{views}, each drawn about {times} times in the run"
-    )
+    return f"; {drawn:,} of the {total:,} reference examples per round{views}"
 
 
 def _reference_batch(experiment: Experiment) -> int:

@@ -209,6 +209,7 @@ def build_summary(
         "seed": experiment.settings.seed,
         "parameters_per_device": parameters if len(parameters) > 1 else parameters[0],
         "spectral_gap": experiment.topology.spectral_gap if messages.peer else None,
+        "label_skew": experiment.facts.get("label_skew"),
         **{
             name: None if value == "" else value
             for name, value in metrics_row(experiment.settings, last, reference, experiment.facts).items()

@@ -29,7 +29,7 @@ from ddjax.text.units import format_mean
 
 _DASHES = ("none", "6 3", "7 3 2 3", "2 3", "7 2 2 2 2 2", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
 _WIDTHS = {"column": 3.25, "page": 6.75}  # inches, as in the template of ICML
-_DODGE = 3.5  # points between the error bars of two curves at one value of x
+_DODGE = 7  # points between the error bars of two curves in one category
 _WIDEST_DODGE = 24  # points that all these error bars span, which keeps them within the axes
 _MOST_MARKERS = 11  # a line with more points marks only some
 _CUT = "Intervals that leave the axes are cut."
@@ -252,12 +252,11 @@ def _draw_spread(axes: Axes, line: Line, panel: Panel, points: np.ndarray) -> li
 
 
 def _find_offset(panel: Panel, place: int) -> float:
-    """Return the points by which a curve moves to the right, so that no error bar or marker covers another."""
-    has_bars = any(np.isfinite(line.ends).any() for line in panel.lines)
-    if panel.kind != "points" and not (panel.kind == "bars" and has_bars):
+    """Return the points by which a curve moves to the right within a category; on a continuous axis, none moves."""
+    if panel.kind != "points":
         return 0
     moved = [number for number, line in enumerate(panel.lines) if not line.is_level]
-    step = min(_DODGE * (2 if panel.kind == "points" else 1), max(1.5, 20 / len(moved)), _WIDEST_DODGE / len(moved))
+    step = min(_DODGE, max(1.5, 20 / len(moved)), _WIDEST_DODGE / len(moved))
     return step * (moved.index(place) - (len(moved) - 1) / 2)
 
 

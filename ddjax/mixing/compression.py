@@ -37,7 +37,6 @@ class Compressor(NamedTuple):
       is_entrywise: whether it rounds each entry on its own, given the range of the message.
       is_for_classes: whether it takes the last axis for classes.
       shrinks: whether it is a biased contraction (see `declare_contractive`).
-      is_low_rank: whether it keeps the leading directions of a matrix.
       variance: `(P) → ω` if it is unbiased (see `declare_unbiased`); otherwise `None`.
       contracts: `(P) → bool`, whether an unbiased compressor suits error feedback.
       unchecked: the compressor as it was before `require_contraction`.
@@ -49,7 +48,6 @@ class Compressor(NamedTuple):
     is_entrywise: Annotated[bool, DERIVED] = False
     is_for_classes: Annotated[bool, DERIVED] = False
     shrinks: bool = False
-    is_low_rank: Annotated[bool, DERIVED] = False
     variance: Callable[[int], float] | None = None
     contracts: Callable[[int], bool] = lambda size: True
     unchecked: "Compressor | None" = None
@@ -74,17 +72,15 @@ def declare_unbiased(
     return compressor._replace(variance=variance, contracts=contracts, shrinks=False, unchecked=None)
 
 
-def declare_contractive(compressor: Compressor, *, low_rank: bool = False) -> Compressor:
+def declare_contractive(compressor: Compressor) -> Compressor:
     """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it.
-
-    `low_rank` says that it keeps the leading directions of each matrix, so that short runs of CHOCO get a larger step.
 
     Examples:
       >>> halved = ddjax.mixing.Compressor(lambda key, x: x / 2, lambda shape: 4 * shape[0])
       >>> ddjax.mixing.declare_contractive(halved).shrinks
       True
     """
-    return compressor._replace(shrinks=True, is_low_rank=low_rank, variance=None, unchecked=None)
+    return compressor._replace(shrinks=True, variance=None, unchecked=None)
 
 
 def require_contraction(compressor: Compressor | None) -> Any:

@@ -58,7 +58,7 @@ def low_rank(rank: int, bits: int | None = None) -> Compressor:
         basis = jax.vmap(round_vector)(_find_column_space(key, x, int(rank)))
         return basis.T @ _fit_coefficients(basis, x, round_vector)
 
-    return declare_contractive(per_layer(Compressor(compress, message_bytes), "matrices"), low_rank=True)
+    return declare_contractive(per_layer(Compressor(compress, message_bytes), "matrices"))
 
 
 def _orthonormalize(rows: jax.Array) -> jax.Array:

@@ -12,7 +12,7 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.panels import check_spread, measure_spread
-from ddjax.reports.curves import Curves, is_determined_by, list_differing, must_be_stated
+from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_unequal_work, must_be_stated
 from ddjax.reports.labels import name_setting, setting_title, values_as_run
 from ddjax.reports.measures import report_measures
 from ddjax.reports.notes import describe_end, describe_hidden_causes
@@ -336,6 +336,8 @@ def _choose_axes(
     further = [name for name in list_differing(sweep, runs) if name not in rows and is_default]
     further = [name for name in further if not is_determined_by(runs, name, headings)]
     rows += [name for name in further if is_determined_by(runs, name, rows)]
+    work = [name for name in list_unequal_work(sweep, runs) if name not in (*rows, *columns)]
+    rows += [name for name in work if is_determined_by(runs, name, rows)]
     if (twins := runs.duplicated([*rows, *columns, "seed"])).any():
         raise InputError(
             f"several runs with the seed {runs.loc[twins, 'seed'].iloc[0]} fall into one cell; name more rows"
@@ -370,7 +372,7 @@ def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
             continue
         # Without the algorithm, a row needs the value that ran.
         values = runs[name] if "algorithm" in names else values_as_run(runs, name)
-        shown = values != ""
+        shown = (values != "") & ((values != "0") | (name != "local_epochs"))
         if name == "algorithm" and LABEL in names:
             shown &= ~label_names_algorithm(runs)
         if name == "byzantine":

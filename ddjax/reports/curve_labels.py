@@ -41,7 +41,7 @@ def label_curves(first_runs: pd.DataFrame, names: Sequence[str]) -> list[dict[st
         first_runs["algorithm"] = [titles.get(name, name) for name in first_runs["algorithm"]]
     parts = []
     for _, run in first_runs.iterrows():
-        used = [name for name in names if run[name]]
+        used = [name for name in names if run[name] and (name, run[name]) != ("local_epochs", "0")]
         texts = {name: run[name] if name in LEADING else f"{name}={format_value(name, run[name])}" for name in used}
         parts.append(texts or {name: f"no {name}" for name in names})
     return parts

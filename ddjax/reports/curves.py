@@ -16,6 +16,7 @@ from ddjax.reports.read import NUMBERS, VERSION, ResultTable
 from ddjax.reports.variables import has_blank_value
 from ddjax.settings.conditions import BINDING, escapes_condition
 from ddjax.settings.device_counts import is_formula
+from ddjax.settings.equal_work import WORK
 from ddjax.settings.fields import builtin_fields
 from ddjax.settings.grids import LABEL
 from ddjax.settings.settings import Settings
@@ -25,7 +26,9 @@ _FIELDS = builtin_fields(Settings)
 _EXECUTION = {name for name, field in _FIELDS.items() if field.section == "Execution"}
 # Captions state the Polyak limit in a sentence of its own, and `VERSION` shows a change of included code.
 _NO_CAUSES = ("seed", "target_accuracy", "polyak_limit", "include")
-GAP = "spectral_gap"
+GAP, SKEW = "spectral_gap", "label_skew"
+# A measured property of a run that can be an x axis → the flags, besides the devices, that change it along a curve.
+PROPERTIES = {GAP: ("topology", "mixing_weights"), SKEW: ("partition", "dirichlet_alpha")}
 
 
 class Curves(NamedTuple):
@@ -82,6 +85,16 @@ def must_be_stated(runs: pd.DataFrame, name: str) -> bool:
     return len(values) > 1 or any(escapes_condition(spec, name, value) for spec in without for value in values)
 
 
+def list_unequal_work(results: ResultTable, runs: pd.DataFrame) -> list[str]:
+    """List the flags by which runs differ in their local work, their optimizer or their private examples."""
+    work = runs.reindex(columns=[*WORK], fill_value="").replace({"local_epochs": {"0": ""}})
+    lengths = ["local_steps", "local_epochs"]
+    names = lengths if len({*(work[lengths[0]] + ":" + work[lengths[1]])} - {":"}) > 1 else []
+    names += ["optimizer"] if len({*work["optimizer"]} - {""}) > 1 else []
+    names += ["reference_dataset"] if work["reference_dataset"].eq("none").nunique() > 1 else []
+    return [name for name in names if work[name].any() and name not in results.picked]
+
+
 def list_differing(results: ResultTable, runs: pd.DataFrame) -> list[str]:
     """List the flags that may cause differences between these runs; a flag that only some algorithms have does not."""
     names = []
@@ -109,7 +122,7 @@ def _count_related_values(results: ResultTable, values: pd.Series) -> int:
 def _list_varying(results: ResultTable, runs: pd.DataFrame) -> list[str]:
     varying = [name for name in results.names if name not in ("seed", "target_accuracy") and runs[name].nunique() > 1]
     # Other flags usually determine a flag that --select chose, and the optimizer determines the default limit.
-    return sorted(varying, key=lambda name: (name == "polyak_limit", name in results.picked))
+    return sorted(varying, key=lambda name: (name in ("polyak_limit", "include"), name in results.picked))
 
 
 def _is_numeric(texts: pd.Series) -> bool:
@@ -177,14 +190,14 @@ def find_curves(results: ResultTable, x: str = "") -> Curves:
 
 
 def arrange_curves(results: ResultTable, x: str = "", hue: str = "", style: str = "", col: str = "") -> Curves:
-    """Group the runs into curves as `ddjax.plot` is asked to; `x` is any flag, `GAP`, or empty for learning curves."""
+    """Group the runs into curves as `ddjax.plot` is asked to; `x` is a flag, one of `PROPERTIES`, or empty."""
     runs = _read_axis(results, x).assign(x=math.nan, panel=_place_by_value(results.cells, col) if col else None)
     axes = [x] if x else []
     categories: list[str] = []
-    if x == GAP and GAP not in results.names:  # a user's setting may have this name
-        axes = _choose_graph_flags(runs, (hue, style, col))
+    if x in PROPERTIES and x not in results.names:  # a user's setting may have this name
+        axes = _choose_causes(runs, x, (hue, style, col))
         configurations = runs.groupby([name for name in results.names if name != "seed"], sort=False)
-        runs["x"] = configurations[GAP].transform("mean")  # a random graph depends on the seed
+        runs["x"] = configurations[x].transform("mean")  # random graphs and partitions depend on the seed
     elif x and (numbers := _list_numeric_axes(results, runs)[0].get(x)) is not None and not _has_words(runs, x):
         runs["x"] = numbers
     elif x:
@@ -209,10 +222,10 @@ def _place_by_value(runs: pd.DataFrame, name: str) -> pd.Series:
     return runs[name].astype(object).where((runs[name] != "") | has_blank_value(runs, name), None)
 
 
-def _choose_graph_flags(runs: pd.DataFrame, reserved: Collection[str]) -> list[str]:
-    """Return the flags that change along a curve against the spectral gap: those of the graph, or else the devices."""
-    runs = runs[runs[GAP].notna()]
-    names = [name for name in ("topology", "mixing_weights", "devices") if name in runs and name not in reserved]
+def _choose_causes(runs: pd.DataFrame, x: str, reserved: Collection[str]) -> list[str]:
+    """Return the flags that change along a curve against one of `PROPERTIES`: its own, or else the devices."""
+    runs = runs[runs[x].notna()]
+    names = [name for name in (*PROPERTIES[x], "devices") if name in runs and name not in reserved]
     names = [name for name in names if runs[name].nunique() > 1]
     return [name for name in names if name != "devices"] or names
 
@@ -225,12 +238,15 @@ def _group_runs(
     The flags that the user has `chosen` for colours and dashes tell curves apart in any case.
     """
     axes = [*along, col] if col else along
-    naming = _choose_naming(results, runs, axes, [name for name in chosen if name != col], along if x == GAP else ["x"])
+    naming = _choose_naming(
+        results, runs, axes, [name for name in chosen if name != col], along if x in PROPERTIES else ["x"]
+    )
     # Runs that do not use x are a curve of their own, such as those without differential privacy.
     keys = [*naming, runs["x"].isna(), runs["panel"].isna().rename("is_everywhere")]
     runs["curve"] = runs.groupby(keys, sort=False).ngroup()
     labelled = naming if "algorithm" in (*naming, *axes) else ["algorithm", *naming]
     labelled = [*labelled, *_list_confounders(results, runs, [*labelled, *axes])]
+    labelled += [name for name in list_unequal_work(results, runs) if name not in (*labelled, *axes)]
     labelled += [name for name in list_formula_flags(results, runs) if name not in (*labelled, *axes)]
     parts = label_curves(_pick_first_runs(runs), labelled)
     mark_missing_conditions(results, runs, parts, naming, {"x": x, "panel": col})

@@ -3,10 +3,11 @@
 from collections.abc import Collection, Sequence
 from typing import Any
 
+import numpy as np
 import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_formula_flags
+from ddjax.reports.curves import SKEW, Curves, is_determined_by, list_differing, list_formula_flags
 from ddjax.reports.decided import AS_DECIDED, AUTO, show_decided
 from ddjax.reports.labels import name_setting, privacy_in_force, setting_title, short_title, values_as_run
 from ddjax.reports.measures import report_measures
@@ -19,6 +20,7 @@ from ddjax.settings.titles import legend_title
 from ddjax.simulation.summaries import find_direction
 from ddjax.text.phrases import format_count, join_with_and
 
+_NOTABLE_SKEW = 0.05  # difference in the share of a device's largest class
 _MOST_DETAILED = 3  # of more differing settings, a caption has only the names
 _LONGEST_LISTING = 200  # characters; a setting whose values need more also has only its name
 
@@ -30,6 +32,8 @@ def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Seq
         *_describe_conditions(results, runs, stated),
         *_describe_withheld_training(results, runs),
         *_describe_differences(results, runs, stated),
+        *_describe_automatic_values(runs, stated),
+        *_describe_label_skew(runs, stated),
         *_describe_mixed_seeds(results, runs),
         *_describe_formulas(results, runs, stated),
         *_describe_weight_rules(runs),
@@ -95,16 +99,39 @@ def _describe_withheld_training(results: ResultTable, runs: pd.DataFrame) -> lis
 
 
 def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
-    shown = [name for name in stated if AUTO not in {*runs.get(name, ())}]
-    runs = show_decided(runs, [name for name in results.names if name not in shown])
+    runs = show_decided(runs, [name for name in results.names if name not in stated])
     # Unlike another setting that only some algorithms have, a condition such as compression sets them apart.
     imposed = [name for name in ABSENT if any(runs.get(AS_DECIDED.format(name), ())) and runs[name].nunique() > 1]
-    names = [name for name in dict.fromkeys([*list_differing(results, runs), *imposed]) if name not in shown]
+    names = [name for name in dict.fromkeys([*list_differing(results, runs), *imposed]) if name not in stated]
     texts = [name_setting(name) for name in names]
     if len(names) <= _MOST_DETAILED:
-        pairs = zip(texts, (_list_values(runs, name, shown) for name in names), strict=True)
+        pairs = zip(texts, (_list_values(runs, name, stated) for name in names), strict=True)
         texts = [text if len(listing) > _LONGEST_LISTING else f"{text} ({listing})" for text, listing in pairs]
     return [f"The runs also differ in {join_with_and(texts)}."] if names else []
+
+
+def _describe_automatic_values(runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
+    """Give the values for which `auto` stands in the labels."""
+    sentences = []
+    for name in dict.fromkeys(name for name in stated if AS_DECIDED.format(name) in runs):
+        automatic = show_decided(runs[runs[name] == AUTO], [name])
+        automatic = automatic[automatic[name] != AUTO]
+        if len(automatic):
+            listing = _list_values(automatic, name, [cause for cause in stated if cause != name])
+            sentences.append(f"The automatic {name_setting(name)} was {listing}.")
+    return sentences
+
+
+def _describe_label_skew(runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
+    """Give the label skew at both ends of the setting along which it varies most, if it varies much."""
+    runs = runs[runs[SKEW].notna()] if SKEW in runs else runs[:0]
+    means = {name: runs.groupby(name)[SKEW].mean() for name in stated if len(runs) and name in {*runs} - {SKEW, "seed"}}
+    name = max(means, key=lambda name: np.ptp(means[name]), default="")
+    if not name or np.ptp(means[name]) < _NOTABLE_SKEW:
+        return []
+    ends = means[name].idxmin(), means[name].idxmax()
+    least, most = (f"{100 * means[name][end]:.0f} % with {setting_title(runs, name, str(end))}" for end in ends)
+    return [f"On average, the largest class of a device has {least}, and {most}."]
 
 
 def _describe_mixed_seeds(results: ResultTable, runs: pd.DataFrame) -> list[str]:
@@ -154,7 +181,9 @@ def _describe_weight_rules(runs: pd.DataFrame) -> list[str]:
     for limited, members in runs.groupby(is_limited, sort=False):
         weights = [text.removesuffix(".0") for text in members["distillation_weight"].unique()]
         names = [find_title(runs, algorithm) for algorithm in members["algorithm"].unique()]
-        sentences.append(f"{join_with_and(names)} used {describe_weight_rule(weights, bool(limited))}.")
+        has_both_rules = is_limited[runs["algorithm"].isin(members["algorithm"])].nunique() > 1
+        subject = "Some runs of " if has_both_rules else ""
+        sentences.append(f"{subject}{join_with_and(names)} used {describe_weight_rule(weights, bool(limited))}.")
     return sentences
 
 

@@ -10,7 +10,7 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.line_figure import PaperFigure, draw_figure, draw_into
 from ddjax.figures.panels import check_spread
-from ddjax.reports.curves import GAP, Curves, arrange_curves
+from ddjax.reports.curves import GAP, PROPERTIES, SKEW, Curves, arrange_curves
 from ddjax.reports.labels import setting_title
 from ddjax.reports.notes import (
     describe_hidden_causes,
@@ -81,7 +81,7 @@ def plot_results(
     variables = [hue, style, col, *conditions]
     if results.evaluations["cell"].duplicated().any():  # with one row per run, even a cost is constant
         variables.append(x)
-    results = promote_to_settings(results, [name for name in variables if name not in (GAP, y)])
+    results = promote_to_settings(results, [name for name in variables if name not in (*PROPERTIES, y)])
     if MODEL in (x, hue, style, col, *conditions) and MODEL not in results.names:
         results = split_by_model(results, y)
     results = select_runs(results, conditions)
@@ -89,11 +89,11 @@ def plot_results(
     roles = {"hue": hue, "style": style, "col": col}
     hue, style, col = (name and find_variable(results, name, f"setting for {role}") for role, name in roles.items())
     _check_roles(x, col)
-    is_progress = x != GAP and x not in results.names
+    is_progress = x not in PROPERTIES and x not in results.names
     if is_progress and y not in results.evaluations:
         raise InputError(f"{y} has one value for each run, so x must be a setting")
-    if x == GAP and GAP not in results.names:
-        results = _with_spectral_gaps(results)
+    if x in PROPERTIES and x not in results.names:
+        _check_property(results, x)
     curves = arrange_curves(results, "" if is_progress else x, hue, style, col)
     x_axis = _choose_scale(
         describe_column(results, x) if is_progress else describe_setting_axis(curves), "xscale", xscale
@@ -149,11 +149,11 @@ def _find_axis(results: ResultTable, name: str) -> str:
     columns = [column for column in _list_columns(results) if column in results.evaluations]
     if name == "rounds" and results.cells.get("rounds", pd.Series()).nunique() < 2:
         raise InputError("all runs have the same number of rounds; for learning curves, x is round")
-    if (column := _resolve_cost(columns, name)) in (*columns, GAP):
+    if (column := _resolve_cost(columns, name)) in (*columns, *PROPERTIES):
         return column
     if stored_name(name) not in results.names:
         varying = [FLAG_NAMES.get(flag, flag) for flag in results.levels]
-        raise unknown_name_error("x", name, ["round", "traffic", "time", GAP, *varying])
+        raise unknown_name_error("x", name, ["round", "traffic", "time", *PROPERTIES, *varying])
     return stored_name(name)
 
 
@@ -177,12 +177,13 @@ def _check_roles(x: str, col: str) -> None:
         raise InputError("x cannot be the seed; hue or col can, to show single runs")
 
 
-def _with_spectral_gaps(results: ResultTable) -> ResultTable:
-    """Give each run its spectral gap as a number; raise `InputError` if no run has one."""
-    gaps = results.cells.reindex(columns=[GAP])[GAP].astype(float)
-    if gaps.isna().all():
-        raise InputError("no run has a spectral gap, because none mixes over a graph without losing messages")
-    return results._replace(cells=results.cells.assign(**{GAP: gaps}))
+def _check_property(results: ResultTable, name: str) -> None:
+    reasons = {
+        GAP: "none mixes over a graph without losing messages",
+        SKEW: "only classifications without differential privacy record it",
+    }
+    if name not in results.cells or results.cells[name].isna().all():
+        raise InputError(f"no run has a {name.replace('_', ' ')}, because {reasons[name]}")
 
 
 def _choose_scale(quantity: Quantity, argument: str, scale: str) -> Quantity:

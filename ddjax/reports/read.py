@@ -12,11 +12,12 @@ from ddjax.algorithms.registry import CONSENSUS
 from ddjax.changes.trace_changes import TRACES, match_traces
 from ddjax.errors import InputError
 from ddjax.reports.columns import find_settings, format_setting, format_settings, read_numbers
-from ddjax.reports.decided import AS_DECIDED, AUTO, name_common_values, set_decided_aside
+from ddjax.reports.decided import AS_DECIDED, AUTO, name_common_values, set_decided_aside, show_decided
 from ddjax.reports.measures import report_measures
 from ddjax.reports.record import REMEDY, RunRecord, explain_read_errors
 from ddjax.reports.sources import Source, leave_out_interrupted, read_source
 from ddjax.settings.conditions import PRIVACY, is_in_force
+from ddjax.settings.equal_work import check_equal_work
 from ddjax.settings.grids import FORMULAS, LABEL, parse_formulas
 from ddjax.settings.titles import algorithm_title
 from ddjax.simulation.divergence import FACTOR
@@ -256,7 +257,8 @@ def _keep_selected_runs(runs: pd.DataFrame, choices: pd.DataFrame) -> tuple[pd.D
         texts = _blank_zero_epsilons(format_settings(table[names]))
         return pd.MultiIndex.from_frame(texts.replace(["none", AUTO, "0", "0.0"], ""))
 
-    return runs[keys(runs).isin(keys(choices[choices["bytes_budget"] == "inf"]))], frozenset(picked)
+    selected = keys(choices[choices["bytes_budget"] == "inf"])
+    return runs[keys(runs).isin(selected) | keys(show_decided(runs, picked)).isin(selected)], frozenset(picked)
 
 
 def read_example_counts(folder: Path) -> dict[str, Any]:
@@ -367,11 +369,14 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     """Read what `read_source` reads into one table, in which the rows with the same settings are one run.
 
     Raises:
-      InputError: a file is missing or damaged, no run has finished, runs have different metrics, or a run has
-        different results that nothing tells apart.
+      InputError: a file is missing or damaged, no run has finished, runs have different metrics, the defaults of
+        several sources gave algorithms unequal work, or a run has different results that nothing tells apart.
     """
     sources, warnings = leave_out_interrupted(sources)
     sources = [*map(read_source, sources)]
+    if len(sources) > 1:
+        records = (record for source in sources for record in source.record.runs.values())
+        check_equal_work((record.work for record in records if record.work), "repeat these runs with")
     settings, tags = find_settings(sources)
     sweeps = [_tabulate_source(source, settings) for source in sources]
     tables = name_common_values([sweep.cells for sweep in sweeps], settings)

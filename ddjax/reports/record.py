@@ -15,11 +15,13 @@ from ddjax.changes.stored_code import list_present_code
 from ddjax.changes.trace_changes import TRACES
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import PLAN, WARNINGS
+from ddjax.settings.equal_work import select_work
 from ddjax.settings.grids import FORMULAS, parse_formulas
 from ddjax.settings.record import is_automatic
 from ddjax.storage.files import find_newest, unescape_formula
 from ddjax.storage.migration.corrections import Job, describe_errors, examine_runs
 from ddjax.storage.migration.names import rename_columns
+from ddjax.storage.stored_settings import read_used_settings
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs
 
 REMEDY = "; to restore it, repeat the command of the sweep"
@@ -39,6 +41,7 @@ class RunRecord(NamedTuple):
       owners: name → the entry to which it belongs, for the parameters of the user's entries.
       outdated: the version of ddjax that computed the run, if its results have an error that was corrected since.
       scored_server_model: the name of the server's model, if all scores are those of this model.
+      work: the run's local work, optimizer and private examples, with their origins.
     """
 
     revision: int
@@ -49,6 +52,7 @@ class RunRecord(NamedTuple):
     owners: Mapping[str, str] = {}
     outdated: str = ""
     scored_server_model: str = ""
+    work: Mapping[str, Sequence[Any]] = {}
 
 
 class SweepRecord(NamedTuple):
@@ -99,6 +103,7 @@ def make_record(folder: str, stored: Mapping[str, Any], configs: Mapping[str, Ma
             config.get("parameter_owners", {}),
             config["versions"]["ddjax"] if name in errors else "",
             config.get("scored_server_model", ""),
+            select_work(read_used_settings(config).decisions),
         )
         for name, config in configs.items()
     }

@@ -29,7 +29,7 @@ from ddjax.storage.stored_settings import list_requested_flags
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import BUILTIN_LISTED
 from ddjax.sweeps.stored_plan import StoredPlan, read_plan
-from ddjax.sweeps.tables import Results, read_tables, show_values_as_run
+from ddjax.sweeps.tables import PROPERTY_COLUMNS, Results, read_tables, show_values_as_run
 from ddjax.text.phrases import format_count
 from ddjax.trained.run import TrainedRun
 
@@ -129,7 +129,7 @@ def _read_run(run: TrainedRun) -> Source:
     requested = list_requested_flags(config) | {name: config["flags"][name] for name in ("devices", "rounds")}
     fixed = {name for name, decision in decisions.items() if decision.origin is Origin.FIXED} - {"devices", "rounds"}
     flags = {
-        name: value if name in decisions.keys() - fixed else None
+        name: value if name in {*config["used"]} - fixed else None
         for name, value in requested.items()
         if name in BUILTIN_LISTED or name not in vars(Settings)
     }
@@ -141,8 +141,8 @@ def _read_run(run: TrainedRun) -> Source:
     results = pd.DataFrame(
         {"cell": name, "status": "done", **show_values_as_run(flags, decisions)}, metrics.index
     ).join(metrics)
-    if "spectral_gap" not in flags:  # a user's setting may be older than this column
-        results = results.assign(spectral_gap=summary.get("spectral_gap")).astype({"spectral_gap": float})
+    for column in (column for column in PROPERTY_COLUMNS if column not in flags):  # a user's setting may have its name
+        results = results.assign(**{column: pd.Series(summary.get(column), results.index, float)})
     record = make_record(str(run.path or ""), {**config, "command": "train"}, {name: config})
     return Source(results, record._replace(settings=[*flags]), Path(run.path or "run", "metrics.csv"))
 

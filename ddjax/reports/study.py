@@ -1,6 +1,7 @@
 """Tables and figures of a convergence study."""
 
 import math
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -30,6 +31,7 @@ ERRORS = {
     "gradient_norm_sq": "squared gradient norm",
     "consensus_error": "consensus error",
 }
+_EXPONENT = re.compile(r"(?<=\d)e([-+]\d+)")
 
 
 class Study:
@@ -143,7 +145,9 @@ class Study:
             if rates := slopes.get(str(label)):
                 rows.append(["slope", *((rates.get(name, ""), math.nan) for name in table.columns)])
         comment = "; ".join([self._describe_table(cost), *self._table.exemptions])
-        return f"% {comment}\n" + Table(["algorithm", *table.columns], rows).latex()
+        head = ["algorithm", *(ERRORS.get(name, name) for name in table.columns)]
+        tabular = _EXPONENT.sub(lambda match: rf"${{}}\times 10^{{{int(match[1])}}}$", Table(head, rows).latex())
+        return f"% {comment}\n{tabular}"
 
     def _list_slopes(self, summary: Mapping[str, Any]) -> dict[str, dict[str, str]]:
         """Return label of a row of `table` → error → its fitted slope ± half of the 95 % interval."""

@@ -21,8 +21,9 @@ from ddjax.studies.settings import StudySettings
 from ddjax.studies.wording import AT_REST, QUANTITIES, format_slope
 from ddjax.sweeps.tables import frame_to_csv
 
-_SHOWN = ("gradient_norm_sq_mean", "consensus_error", "distance_to_solution", "distance_to_optimum")  # in the console
-_FURTHER_ERRORS = ("suboptimality", "consensus_error", "distance_to_solution")
+# The console shows these quantities.
+_SHOWN = "gradient_norm_sq_mean", "consensus_error", "disagreement", "distance_to_solution", "distance_to_optimum"
+_FURTHER_ERRORS = ("suboptimality", "consensus_error", "disagreement", "distance_to_solution")
 _FALLING = -0.1  # a log-log slope that counts as falling
 _ABOUT_RATES = """\
 A slope `r` *per round* stands for linear convergence like `exp(r t)`, and a slope `p` *as a power* stands for `t^p`.
@@ -38,7 +39,8 @@ upper bound; steeper slopes agree with it."""
 _ABOUT_OWN_MODELS = """\
 Without a common model, each device has its own gradient norm, and the table has their mean and their maximum. In
 distillation, that gradient has the average soft decision z̄ as its target, and the local one has the device's own
-target. Distances are to the solution of the curve's own algorithm."""
+target. Its consensus error concerns only the devices' estimates of z̄; the disagreement says how far their soft
+decisions are from z̄. Distances are to the solution of the curve's own algorithm."""
 _ABOUT_END_POINTS = """\
 Let κ be a thousandth of the largest curvature. If the curvature along the gradient `g` were κ, the best step along `g`
 would lower the loss by `‖g‖²/2κ`. A point is *undecided* if this is a thousandth of the loss or more. Most undecided
@@ -88,8 +90,33 @@ def describe_curve(curve: dict[str, Any]) -> str:
             prediction = f" (predicted {_mean(curve['predicted_distance']):.2e})" if predicted else ""
             slope = format_slope(curve, name)
             end = slope if slope in ("", "at rest") else f"slope {slope}"
-            lines.append(f"  {_short_label(name):<34}{', '.join(filter(None, [final + prediction, end]))}")
-    return "\n".join(lines)
+            is_of_estimates = name == "consensus_error" and _format_final(curve, "disagreement")
+            label = "consensus error of the estimates" if is_of_estimates else _short_label(name)
+            lines.append(f"  {label:<36}{', '.join(filter(None, [final + prediction, end]))}")
+    return "\n".join([*lines, *(f"  {text}" for text in _explain_missed_slopes(curve))])
+
+
+def _explain_missed_slopes(curve: dict[str, Any]) -> list[str]:
+    """Return a sentence for each slope that misses the theory's by over a quarter, with the likely cause."""
+    sentences = []
+    for name, law in curve["theory"].items():
+        fits = curve["slopes"].get(name, {})
+        if name not in _SHOWN or not (fit := fits.get(law["scale"])):
+            continue
+        excess = fit["value"] - law["value"]
+        if (excess if law["bound"] else abs(excess)) <= max(
+            abs(law["value"]) / 4, AT_REST * (law["scale"] == "log-log")
+        ):
+            continue
+        late = fits["log-log, late"] if law["scale"] == "log-log" else None
+        if _mean(curve["final"][name]) < 100 * curve["floors"][name]:
+            cause = "its values are near the level of rounding errors"
+        elif late and abs(late["value"] - law["value"]) < 0.9 * abs(excess):
+            cause = f"transients are not over, since the last rounds have the slope {late['value']:.2f}; raise --rounds"
+        else:
+            cause = "the theory holds only after transients, and for a smooth loss with small enough steps"
+        sentences.append(f"The slope of the {_short_label(name)} misses the theory's, perhaps because {cause}.")
+    return sentences
 
 
 def _mean(values: Sequence[float]) -> float:
@@ -148,10 +175,14 @@ def _falls_slowly(fit: dict[str, Any]) -> bool:
     return fit["value"] < -AT_REST and not (fit["high"] or math.nan) >= 0
 
 
+def _escape(text: str) -> str:
+    return re.sub(r"[|<*`\\]|\](?=\()", r"\\\g<0>", text)
+
+
 def _markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """Return the lines of a Markdown table, omitting the columns that are empty in all rows."""
     columns = [index for index, _ in enumerate(head) if any(row[index] for row in rows)]
-    rows = [[re.sub(r"[|<*`\\]|\](?=\()", r"\\\g<0>", text) for text in row] for row in rows]
+    rows = [[*map(_escape, row)] for row in rows]
     return [f"| {' | '.join(line[index] for index in columns)} |" for line in (head, ["---"] * len(head), *rows)] + [""]
 
 
@@ -225,6 +256,8 @@ def _rates_section(curves: Sequence[dict[str, Any]]) -> list[str]:
     notes = [_ABOUT_RATES, ""]
     if any(curve["theory"] for curve in curves):
         notes += [_ABOUT_THEORY, ""]
+    for curve in curves:
+        notes += [line for text in _explain_missed_slopes(curve) for line in (f"{_escape(curve['label'])}: {text}", "")]
     if not all(curve.get("objective") for curve in curves):
         notes += [_ABOUT_OWN_MODELS, ""]
     return ["## Rates", "", *_markdown_table(head, rows), *notes]

@@ -40,13 +40,14 @@ def find_relapses(results: ResultTable, target: float) -> pd.DataFrame:
 def bound_cost_to_target(results: ResultTable, column: str, target: float) -> pd.DataFrame:
     """Return the `least` and the `most` that reaching the target has cost, for each run that has reached it.
 
-    The most is the `column` of the first evaluation at the target. The run may have reached the target already one
-    round after its previous evaluation. `is_first` says whether only round 0 was evaluated before.
+    The most is the `column` of the first evaluation at the target. The run may have reached the target one round after
+    its previous evaluation, and that round may have been free. `is_first` says whether only round 0 was evaluated
+    before.
     """
     rows = results.evaluations
     previous = rows.groupby("cell")[[*dict.fromkeys(("round", column))]].shift()
     gaps = rows["round"] - previous["round"]
-    least = previous[column] + (rows[column] - previous[column]) / gaps
+    least = (previous[column] + (column == "round")).where(gaps > 1)
     is_first = (previous["round"] == 0) & (gaps > 1)
     bounds = pd.DataFrame({"least": least.fillna(rows[column]), "most": rows[column], "is_first": is_first})
     return bounds.assign(cell=rows["cell"])[rows["accuracy"] >= target].groupby("cell").first()

@@ -11,7 +11,7 @@ import numpy as np
 import pandas as pd
 
 from ddjax.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
-from ddjax.reports.curves import GAP, Curves, summarize_by_round
+from ddjax.reports.curves import PROPERTIES, Curves, summarize_by_round
 from ddjax.reports.labels import describe_absence, name_setting
 from ddjax.reports.notes import describe_end, name_runs
 from ddjax.reports.quantities import Quantity
@@ -97,7 +97,7 @@ def trace_final_values(
     panel = panel._replace(caption=" ".join(sentences))
     if curves.categories:
         return panel._replace(ticks=np.arange(len(curves.categories)), categories=curves.categories)
-    return panel if curves.x == GAP else panel._replace(ticks=ticks)
+    return panel if curves.x in PROPERTIES else panel._replace(ticks=ticks)
 
 
 def _describe_final_values(results: ResultTable, runs: pd.DataFrame, y: Quantity) -> str:
@@ -148,7 +148,7 @@ def describe_setting_axis(curves: Curves) -> Quantity:
     label = name_setting(name)
     if curves.categories or not name:
         return Quantity(name, label)
-    if name != GAP and ((runs["x"] == 0) & (runs[name] == "")).any():
+    if name not in PROPERTIES and ((runs["x"] == 0) & (runs[name] == "")).any():
         label += f" (0: {describe_absence(runs, name) if name in PRIVACY else 'off'})"
     return Quantity(name, label, name == "devices" or bool(is_wide))
 

@@ -29,10 +29,9 @@ from ddjax.settings.titles import algorithm_title
 from ddjax.simulation import Evaluation
 from ddjax.storage.files import csv_text
 from ddjax.storage.publishing import add_data_digests, record_data_digests, remove_private_facts
-from ddjax.storage.stored_settings import store_settings
+from ddjax.storage.stored_settings import SECRET_NOISE, store_settings
 from ddjax.version import FORMAT, REVISION, __version__
 
-SECRET_NOISE = "secret_noise"  # key of `config.json`
 _NAMED = 100  # devices whose owners `config.json` names; `devices.csv` names all
 _find_version = functools.cache(version)
 

@@ -15,7 +15,7 @@ from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
 from ddjax.experiments.construction.autotuning import STRATEGIES
-from ddjax.experiments.construction.choco_steps import depends_on_rounds
+from ddjax.experiments.construction.derived import SCHEDULE_SETTINGS
 from ddjax.experiments.construction.execution import backend_metadata
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
@@ -25,7 +25,7 @@ from ddjax.experiments.construction.rules import Sources, decide
 from ddjax.experiments.file_names import CONFIG
 from ddjax.hashing.fingerprints import Fingerprint
 from ddjax.registry import BoundSpec, bound_objects
-from ddjax.schedules import SCHEDULES, build_schedule
+from ddjax.schedules import build_schedule, name_time_constant
 from ddjax.settings.conditions import PRIVACY
 from ddjax.settings.extensions import include_digests, pin_files
 from ddjax.settings.fields import Role
@@ -42,8 +42,6 @@ from ddjax.storage.records import check_prng_options, read_prng_options
 from ddjax.storage.stored_settings import list_derived, list_stored_decisions
 from ddjax.text.commands import quote
 from ddjax.version import REVISION, __version__
-
-_SCHEDULES = [name for name, field in setting_fields(Settings).items() if field.registry is SCHEDULES]
 
 
 def saved_config(path: Path) -> dict[str, Any]:
@@ -181,6 +179,8 @@ def check_resume(settings: Record, config: Mapping[str, Any], defers_code: bool 
     for name, value in settings.values().items():
         free = fields[name].role in (Role.OUTPUT, Role.EXECUTION) or name in exempt
         former = saved.get(name, fields[name].default)  # a parameter may be younger than the run
+        if name in SCHEDULE_SETTINGS and value != former:
+            value = name_time_constant(value, saved["rounds"])
         if not (free or value == former or fields[name].is_automatic(value)):
             past = f"had {former}" if former else "did not set it"
             hint = "; times need all rounds, so begin a new run in another --output_dir" if name == "clock" else ""
@@ -200,12 +200,7 @@ def check_resume(settings: Record, config: Mapping[str, Any], defers_code: bool 
             f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, on which the noise of "
             f"--{name} depends"
         )
-    if depends_on_rounds(settings, saved["rounds"]):
-        raise InputError(
-            f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, on which the default "
-            "--choco_step_size for low rank depends; begin a new run in another --output_dir"
-        )
-    for name in _SCHEDULES:
+    for name in SCHEDULE_SETTINGS:
         if name in settings.used and build_schedule(getattr(settings, name)).stretches:
             raise InputError(
                 f"cannot resume with --rounds={settings.rounds}: the run had {saved['rounds']}, over which its "

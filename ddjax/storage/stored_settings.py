@@ -11,6 +11,8 @@ from typing import Any
 
 from ddjax.settings.record import IMPLIED, Decision, Origin, Record, UsedSettings
 
+SECRET_NOISE = "secret_noise"  # key of `config.json`
+
 
 def store_settings(settings: Record) -> dict[str, Any]:
     """Return the keys of `config.json` that hold a record."""
@@ -55,9 +57,10 @@ def list_stored_decisions(config: Mapping[str, Any]) -> dict[str, Decision]:
 
 
 def read_used_settings(config: Mapping[str, Any]) -> UsedSettings:
-    """Return the settings with which the run of a filled `config.json` ran."""
+    """Return the settings with which the run of a filled `config.json` ran; with secret noise, it has no seed."""
     decisions = list_stored_decisions(config)
-    return UsedSettings({name: decisions[name] for name in config["used"]})
+    names = [name for name in config["used"] if name != "seed" or SECRET_NOISE not in config]
+    return UsedSettings({name: decisions[name] for name in names})
 
 
 def list_derived(config: Mapping[str, Any]) -> dict[str, Any]:

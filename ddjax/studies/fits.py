@@ -36,7 +36,7 @@ def find_resolution(curve: Curve, name: str) -> float:
         run.get("gradient_norm_sq" if "gradient" in name else name, 0.0) for run in curve.facts.get("resolution", ())
     ]
     # Soft decisions and relative distances are of the order of 1.
-    is_unit = name in ("distance_to_solution", "distance_to_centralized") or (
+    is_unit = name in ("distance_to_solution", "distance_to_centralized", "disagreement") or (
         name == "consensus_error" and not any(levels)
     )
     return max([relative * max(is_unit, float(np.nan_to_num(curve.values[name][:, :2], posinf=0).max())), *levels])

@@ -299,6 +299,7 @@ def _collect_measurements(
     """Return one seed's measurements, as aggregates over devices and per device; add its metadata to `facts`."""
     quantities, coefficients = recorded
     per_device = {name: np.asarray(value, np.float64) for name, value in quantities._asdict().items()}
+    per_device["disagreement"] = np.broadcast_to(per_device["disagreement"], per_device["consensus_error"].shape)
     mean = per_device["gradient_norm_sq"].mean(-1)
     steps = step_sizes(cell.settings, "learning_rate", points)
     totals: Values = {
@@ -308,6 +309,7 @@ def _collect_measurements(
         "gradient_norm_sq_running": np.append(mean[0], rates.running_average(points[1:], mean[1:], steps[1:])),
         "own_gradient_norm_sq_mean": per_device["own_gradient_norm_sq"].mean(-1),
         "consensus_error": per_device["consensus_error"].mean(-1),
+        "disagreement": per_device["disagreement"].mean(-1),
         "distance_to_solution": np.full(len(points), np.nan),
         "distance_to_centralized": np.full(len(points), np.nan),
     }

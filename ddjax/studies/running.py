@@ -97,8 +97,8 @@ def plan_study(request: GivenSettings, warn: Callable[[str], None]) -> list[Swee
     sweep = request.take(plan.SweepSettings)
     grids = [grid._replace(lists=read_rules(grid.lists)) for grid in request.grids]
     check_distinct([shared, *(grid.lists for grid in grids)])
-    with pin_presets(request.presets):  # a study measures algorithms as they are stated, without what they prefer
-        runs = plan.plan_runs(shared, common, sweep, optional, warn=warn, grids=grids, prefers=False)
+    with pin_presets(request.presets):
+        runs = plan.plan_runs(shared, common, sweep, optional, warn=warn, grids=grids)
     if len({*map(str, of_datasets.values())}) > 1:
         runs = plan.make_runs((_apply_defaults(run, of_datasets, lists), run.grid) for run in runs)
     for run in runs:
@@ -227,6 +227,7 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     sweep = request.take(plan.SweepSettings)
     reporter = context.reporter
     runs = plan_study(request, reporter.warn)
+    course.check_comparison(runs, read_plan(folder))
     context = context.place_shard(folder)
     for note in (*describe_grids(request.grids, request.present - request.inherited), *plan.describe_formulas(runs)):
         reporter.say(note)

@@ -28,6 +28,7 @@ DEFAULTS = {
     "distillation_weight": "1",
     "batch_size": "0",
     "reference_batch_size": "0",
+    "draws_per_example": "0",
     "learning_rate": "0",
     "rounds": "0",
 }

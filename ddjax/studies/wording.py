@@ -13,6 +13,7 @@ QUANTITIES = {
     "gradient_norm_sq_running": "squared gradient norm, averaged over rounds",
     "own_gradient_norm_sq_mean": "squared gradient norm at a device's own target or model",
     "consensus_error": "consensus error",
+    "disagreement": "disagreement of the soft decisions",
     "distance_to_solution": "relative distance to the solution",
     "distance_to_centralized": "relative distance to the centralized solution",
 }

@@ -25,6 +25,7 @@ from ddjax.settings.distillation_weight import (
     describe_missed_settings,
     is_own_distillation,
 )
+from ddjax.settings.equal_work import check_equal_work, select_work
 from ddjax.settings.grids import blaming, describe_grids
 from ddjax.settings.presets import pin_presets
 from ddjax.settings.record import Record
@@ -33,7 +34,7 @@ from ddjax.settings.usage import IGNORED_NO_REFERENCE, required_datasets
 from ddjax.storage.migration.corrections import describe_errors
 from ddjax.storage.migration.inputs import is_read_differently
 from ddjax.storage.migration.presets import restore_presets
-from ddjax.storage.migration.sweeps import list_requested_names
+from ddjax.storage.migration.sweeps import KEPT, is_planned_by
 from ddjax.storage.mirror import Mirror
 from ddjax.storage.records import check_prng_options, read_prng_options
 from ddjax.storage.scalars import check_tensorboard
@@ -56,7 +57,7 @@ from ddjax.sweeps.reporter import Reporter
 from ddjax.sweeps.schedule import BatchQueue
 from ddjax.sweeps.shards import Shard
 from ddjax.sweeps.store import Store
-from ddjax.sweeps.stored_plan import read_plan
+from ddjax.sweeps.stored_plan import StoredPlan, read_plan
 from ddjax.sweeps.tables import frame_to_csv
 from ddjax.sweeps.training_job import TrainingJob
 from ddjax.sweeps.worker import Job
@@ -98,6 +99,12 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
             run.settings.check()
             if run.name in first_seeds:
                 check_settings(run.settings)
+
+
+def check_comparison(runs: Sequence[SweepRun], stored: StoredPlan) -> None:
+    """Refuse runs whose defaults make them unequal, unless they continue a `stored` sweep of an earlier release."""
+    if KEPT not in stored.content:
+        check_equal_work(select_work(run.settings.list_used().decisions) for run in _keep_first_seeds(runs))
 
 
 def _keep_first_seeds(runs: Sequence[SweepRun]) -> list[SweepRun]:
@@ -158,7 +165,7 @@ class _Planner:
         if settings.output_dir or _find_first_folder(settings, runs).exists():
             return settings, first_runs
         for folder, stored in self.plans.items():  # a translation may have changed the names of the runs
-            if list_requested_names(stored.content) == {run.name for run in first_runs}:
+            if is_planned_by(stored.content, first_runs):
                 return dataclasses.replace(settings, output_dir=str(folder).removesuffix("-trials")), first_runs
         return settings, first_runs
 
@@ -203,6 +210,8 @@ def run_sweep(command_line: GivenSettings, context: Context) -> int:
     reporter = context.reporter
     with waiting_for("planning the runs"):
         command_line, settings, runs, context = plan_or_continue(command_line, context)
+    folder = _find_first_folder(settings, runs)
+    check_comparison(runs, context.plans.get(folder) or read_plan(folder))
     for note in describe_grids(command_line.grids, command_line.present - command_line.inherited):
         reporter.say(note)
     if command_line.values["tensorboard"]:
@@ -378,6 +387,9 @@ def execute(
     precision = plan.process_precision(cells)
     began = reporter.began or time.monotonic()
     store = _open_store(cells, path, context)
+    if store.kept_defaults:
+        flags = join_with_and([f"--{name}" for name in store.kept_defaults])
+        reporter.say(f"note: the stored runs keep the values of {flags} with which they began")
     cells = store.distinct
     todo = [run for run in cells if not store.holds(run) and (retries or not store.has_failed(run))]
     reporter.say(f"{format_count(len(cells), 'run')}; {sum(map(store.holds, cells))} done already")

@@ -167,7 +167,6 @@ def plan_runs(
     *,
     warn: Callable[[str], None] = warn_user,
     grids: Sequence[Grid] = (),
-    prefers: bool = True,
     from_file: Collection[str] = (),
 ) -> list[SweepRun]:
     """Expand lists of setting values into the distinct runs of a sweep, ordered so that the seed changes fastest.
@@ -183,7 +182,6 @@ def plan_runs(
       inherited: settings from a flag file, which are accepted even if no run uses them.
       warn: function that is told which algorithms cannot apply a condition.
       grids: parts of the sweep, each of which overrides `lists`.
-      prefers: whether settings that were not given get the values that each algorithm prefers.
       from_file: settings that only a flag file gives.
 
     Raises:
@@ -197,7 +195,7 @@ def plan_runs(
     common = {name: value for name, value in common.items() if value != DEFAULTS[name]}
 
     def decide_run(values: Mapping[str, Any]) -> Record:
-        return decide(Sources(mark_given({**common, **values}, from_file), values, {}, prefers, checks_formulas=False))
+        return decide(Sources(mark_given({**common, **values}, from_file), values, checks_formulas=False))
 
     combinations = _expand_grids(grids, texts, seeds, sweep.zip, inherited, decide_run)
     candidates, applicable, unmet, matched = _apply_exclusions(combinations, exclusions)

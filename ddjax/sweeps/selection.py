@@ -148,6 +148,9 @@ def choose_best_settings(
             picked = {
                 name: value for name, value in _tuned_settings_getter(sweep)(complete[best][0]) if name in varying
             }
+            for name in [name for name, value in picked.items() if is_automatic(name, value)]:
+                as_run = pd.concat(histories[best])[name].dropna().unique()
+                picked[name] = np.asarray(as_run).item() if len(as_run) == 1 else "auto"
             lost = len(combinations) - len(complete)
             choices.append(
                 SelectedTrial(algorithm, budget, len(combinations), lost, scores[best], picked, complete[best][0])

@@ -82,6 +82,7 @@ class Store:
       cells: the given runs, each with the name under which the folder stores it. This name can differ from the given
         one in a job array, or if another version of ddjax or of the user's code began the sweep.
       distinct: the `cells` that have to be executed. A run with a further label gets a copy of the results.
+      kept_defaults: the settings for which `cells` have the defaults of the release that began the sweep.
       inventory: what the folder holds.
       postponed: name → reason, for the runs that a failure of storage or of a worker has left unfinished.
       workloads: name of a program's first run → its workload. `create` records them and adds those that were recorded
@@ -130,6 +131,10 @@ class Store:
         saved = adopt_planned_values(self._code.translate(saved), cells)
         with_defaults = migration.keep_defaults(cells, saved, plan)
         fresh = [new if run is planned else run for planned, run, new in zip(cells, with_defaults, fresh, strict=True)]
+        pairs = zip(cells, with_defaults, strict=True)
+        self.kept_defaults = sorted(
+            {name for old, new in pairs for name in old.values if new.values[name] not in (None, old.values[name])}
+        )
         cells = with_defaults
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}

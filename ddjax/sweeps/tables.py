@@ -5,7 +5,6 @@ import csv
 import io
 import itertools
 import json
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
@@ -31,6 +30,7 @@ _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object
 
 # Columns that name, joined by `+`, the settings of a run whose values follow from its other settings.
 AUTOMATIC, FIXED = "automatic_settings", "fixed_settings"
+PROPERTY_COLUMNS = "spectral_gap", "label_skew"  # which are constant in a run, and come from its summary
 _CHUNK = 20_000  # rows that are formatted at a time
 _END = "\x03"  # marks the end of a row, because a setting may contain a line break
 Poll = Callable[[], None]  # is called often during long work, and raises an exception to end it
@@ -142,8 +142,9 @@ def read_tables(
     flags = _build_typed_table(runs)
     lengths = np.array([len(columns["seconds_train"]) for columns in metrics], int)
     joined = _join_metrics(metrics, lengths)
-    if "spectral_gap" in flags:  # a user's setting may be older than this column
-        joined = joined.drop(columns="spectral_gap", errors="ignore")
+    joined = joined.drop(
+        columns=[name for name in PROPERTY_COLUMNS if name in flags], errors="ignore"
+    )  # users' settings
     results = Results(flags, joined, np.arange(len(runs)).repeat(lengths))
     names = flags.columns[2:].drop([AUTOMATIC, FIXED], errors="ignore")
     varied = [name for name in names if len({run.get(name) for run in runs} - {None}) > 1]
@@ -200,9 +201,8 @@ def read_run(folder: Path) -> StoredRun:
         timing = {column: summary.get(column) for column in _TIMES}
         timing |= {"seconds_train": seconds, "us_per_device_step": 1e6 / rate if rate else None}
         reason = "" if is_done else summary["reason"]
-        if "spectral_gap" in summary:
-            gap = summary["spectral_gap"]
-            columns["spectral_gap"] = np.full(len(columns["round"]), math.nan if gap is None else float(gap))
+        for column in filter(summary.__contains__, PROPERTY_COLUMNS):
+            columns[column] = np.full(len(columns["round"]), summary[column], float)
     except FileNotFoundError:
         raise ValueError(f"{name} is missing") from None
     except (ValueError, KeyError, TypeError, IndexError, AttributeError, csv.Error):

@@ -31,12 +31,15 @@ class Quantities(NamedTuple):
         gradient norm of the private loss at `θ_n`. This norm need not go to 0 if the devices average their parameters.
       consensus_error: `[N]`. For distillation, the mean over the reference set of `‖z_n − z̄‖²`. For averaging,
         `‖θ_n − θ̄‖²`. NaN for devices that train without communication.
+      disagreement: `[N]`. For distillation, the mean over the reference set of `‖s_n − z̄‖²`, where `s_n` are a device's
+        soft decisions. The estimates `z_n` can agree although these do not. `None` for other algorithms.
     """
 
     objective: jax.Array
     gradient_norm_sq: jax.Array
     own_gradient_norm_sq: jax.Array
     consensus_error: jax.Array
+    disagreement: jax.Array | None = None
 
 
 def measure_distillation(
@@ -92,7 +95,8 @@ def measure_distillation(
     values, common = full_batch_gradients(population, state.devices, problem, jnp.broadcast_to(mean, s.shape))
     _, separate = full_batch_gradients(population, state.devices, problem, finish_targets(population, estimates))
     error = ((estimates - mean) ** 2).sum(-1).mean(-1)
-    return Quantities(values.mean(), _squared_norms(common), _squared_norms(separate), error)
+    disagreement = ((s - mean) ** 2).sum(-1).mean(-1)
+    return Quantities(values.mean(), _squared_norms(common), _squared_norms(separate), error, disagreement)
 
 
 def measure_averaging(population: Population, state: Any, problem: Problem) -> Quantities:

@@ -42,7 +42,6 @@ from ddjax.settings.record import DEFAULTS, Record
 from ddjax.settings.request import GivenSettings
 from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.storage.model_files import check_disk_space, select_models
-from ddjax.storage.records import SECRET_NOISE
 from ddjax.storage.resuming import (
     decide_or_resume,
     recorded_models,
@@ -51,6 +50,7 @@ from ddjax.storage.resuming import (
 )
 from ddjax.storage.run_folder import RunFolder
 from ddjax.storage.scalars import Scalars, check_tensorboard
+from ddjax.storage.stored_settings import SECRET_NOISE
 from ddjax.text.commands import command_invocation, quote
 from ddjax.text.units import format_duration
 from ddjax.training.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter

@@ -16,6 +16,6 @@ def decide_record(**keywords):
 
 
 def plain_record(**keywords):
-    """The record of these keywords without any preference, for which no data are read."""
-    sources = list_sources(Settings(**keywords))._replace(prefers=False)
+    """The record of these keywords without the rules that read the data."""
+    sources = list_sources(Settings(**keywords))
     return apply_rules(Record(), sources, Stage.REQUEST, Stage.ENTRIES)

@@ -52,6 +52,7 @@ class Round(ConsensusOperations):
         state: State,
         problem: Problem,
         count: int,
+        draws_per_example: int = 0,
     ):
         shape = population.size, count, population.outputs_count(problem)
         super().__init__(rule, shape, jax.random.fold_in(keys.train, population.size))  # the key of no device
@@ -61,7 +62,8 @@ class Round(ConsensusOperations):
         self._keys = keys
         self._state = state
         self._problem = problem
-        self._rows = _draw_rows(rule, parameters, problem.reference.shape[0], count, keys.reference, state.round)
+        size = problem.reference.shape[0]
+        self._rows = _draw_rows(rule, parameters, size, count, keys.reference, state.round, draws_per_example)
         self._reference = augment_reference(population, keys.reference, problem.reference[self._rows])
         self._network = problem.network.at_round(keys.graph, state.round)
         if problem.known is not None:
@@ -283,7 +285,13 @@ def join_arrays(parts: list[Traffic], arrays: Sequence[SentArray]) -> Traffic:
 
 
 def _draw_rows(
-    rule: ConsensusRule, parameters: Mapping[str, Any], size: int, count: int, key: jax.Array, round: jax.Array
+    rule: ConsensusRule,
+    parameters: Mapping[str, Any],
+    size: int,
+    count: int,
+    key: jax.Array,
+    round: jax.Array,
+    draws_per_example: int = 0,
 ) -> jax.Array | slice:
     """Return the indices `[count]` of a round's examples, or a slice for all `size` examples."""
     if rule.draw:
@@ -295,7 +303,11 @@ def _draw_rows(
         return rows % size
     if count == size:  # drawing all examples would take most of the time of a round of linear models
         return slice(None)
-    return draw_without_replacement(key, size, count)
+    if not draws_per_example:
+        return draw_without_replacement(key, size, count)
+    window = jnp.maximum(round * (count / draws_per_example), count)  # a float, which cannot overflow
+    priorities = jnp.where(jnp.arange(1, size + 1) <= window, jax.random.uniform(key, (size,)), -1)
+    return jax.lax.top_k(priorities, count)[1]
 
 
 def check_draws(rule: ConsensusRule, parameters: Mapping[str, Any], size: int, count: int) -> None:

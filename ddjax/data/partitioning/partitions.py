@@ -74,6 +74,7 @@ def dirichlet(labels: np.ndarray, total: int, devices: int, rng: np.random.Gener
         indifferent = weights.sum(1) <= 0
         cumulative = np.cumsum(np.where(indifferent[:, None], supply, weights), axis=1)
         drawn = (cumulative <= draws[turns, None] * cumulative[:, -1:]).sum(1)
+        drawn = np.minimum(drawn, cumulative.argmax(1))  # the product of a draw and a subnormal sum can equal that sum
         order = np.argsort(drawn, kind="stable")
         earlier = np.empty_like(drawn)
         earlier[order] = np.arange(len(drawn)) - np.searchsorted(drawn[order], drawn[order])

@@ -24,7 +24,6 @@ from ddjax.settings.record import Record
 from ddjax.types import Problem, PyTree, working_dtype
 
 _PROBED_NUMBERS = 2**18
-_TOLERATED_EXCESS, _FEWEST_EXCHANGES = 5, 20
 
 
 class _Probe(NamedTuple):
@@ -51,8 +50,7 @@ def choose_choco_steps(
 
     if _has_second_choco(settings) and not settings.parameter_choco_step_size:
         step = _estimate_stable_step(probe("parameters", settings.parameter_compressor), topology)
-        slack = estimate_slack(settings.parameter_compressor, settings.rounds / settings.parameters_every)
-        yield "parameter_choco_step_size", step + slack
+        yield "parameter_choco_step_size", step
     if settings.choco_step_size:
         return
     if _is_choco(entry.mixes, settings.mixing) and (entry.mixes, settings.compressor) == ("logits", "sign"):
@@ -60,8 +58,6 @@ def choose_choco_steps(
     elif _is_choco(entry.mixes, settings.mixing):
         measured = probe(entry.mixes, settings.compressor)
         step = _estimate_stable_step(measured, topology, entry.traits)
-        if entry.mixes == "parameters" and not entry.traits & {"corrects_drift", "global_momentum"}:
-            step += estimate_slack(settings.compressor, settings.rounds)
         # The pull toward a device's own soft decisions damps the effect of stale copies, but not that of noise.
         has_pull = "consensus_step_size" in settings.used and settings.consensus_step_size_schedule == "constant"
         if has_pull and measured.energy < 1:
@@ -73,31 +69,6 @@ def choose_choco_steps(
     elif entry.build is ALGORITHMS.own["lead"].build:
         error = 1 - probe("parameters", settings.compressor).contraction
         yield "choco_step_size", 0.1 / max(error, 0.1)
-
-
-def estimate_slack(compressor: str, exchanges: float) -> float:
-    """Return by how much a compressor of low rank may exceed the stable step size, in a run with so many exchanges.
-
-    Trained layers change in a few directions, which such a compressor sends at once. An unstable step must first
-    excite all the others, and that takes a number of exchanges in inverse proportion to the excess.
-    """
-    if not COMPRESSORS.parse(compressor).build().is_low_rank:
-        return 0.0
-    return _TOLERATED_EXCESS / max(exchanges, _FEWEST_EXCHANGES)
-
-
-def depends_on_rounds(settings: Record, rounds: int) -> bool:
-    """Return whether a run would have another default step size with this number of rounds."""
-    requested = settings.without_implied()
-    periods = []
-    if settings.entry.mixes == "parameters" and _is_choco("parameters", settings.mixing):
-        periods.append((settings.compressor, 1))
-    if _has_second_choco(settings) and not requested.parameter_choco_step_size:
-        periods.append((settings.parameter_compressor, settings.parameters_every))
-    return not requested.choco_step_size and any(
-        estimate_slack(spec, rounds / period) != estimate_slack(spec, settings.rounds / period)
-        for spec, period in periods
-    )
 
 
 def _is_choco(quantity: str, mixing: str) -> bool:

@@ -23,8 +23,12 @@ from ddjax.mixing.base import compute_variance
 from ddjax.mixing.checks import largest_step_size
 from ddjax.models import MODELS
 from ddjax.networks import MIXING_WEIGHTS, Topology
-from ddjax.settings.record import Decisions, Record
+from ddjax.schedules import SCHEDULES, name_time_constant
+from ddjax.settings.record import Decision, Decisions, Origin, Record
+from ddjax.settings.settings import select_fields
 from ddjax.types import Mixer, Problem
+
+SCHEDULE_SETTINGS = select_fields(lambda field: field.registry is SCHEDULES).keys()
 
 
 @dataclasses.dataclass
@@ -62,11 +66,14 @@ def describe_data(settings: Record, parts: Parts) -> Decisions:
     if "own_loss" in facts:
         task = "classification" if facts["own_loss"]["outputs"] == "logits" else "regression"
     if _lacks(settings, "task"):
-        yield "task", derive(task, "the targets suggest it")
+        yield "task", derive(task, f"the targets are {'numbers' if task == 'regression' else 'class labels'}")
     if _lacks(settings, "partition"):
         yield "partition", derive(examples["partition"], f"this is the default for {facts['task']}")
     if _lacks(settings, "reference_size") and examples["reference"]:
-        yield "reference_size", derive(examples["reference"], "the default is a quarter of the data, at most 2,000")
+        yield (
+            "reference_size",
+            derive(examples["reference"], "the default is a quarter of the training set, at most 2,000"),
+        )
     if _lacks(settings, "reference_dataset") and not examples["reference"]:
         yield "reference_dataset", derive("none", "no example is left for a reference set")
     if _lacks(settings, "sample_rate") and "sample_rate" in source:
@@ -78,7 +85,7 @@ def describe_data(settings: Record, parts: Parts) -> Decisions:
     # `none` would also leave the targets unscaled, and loaded weights may bring a scaling that no value names.
     has_name = not settings.weights and (how != "none" or facts["standardized"]["targets"]["how"] == "none")
     if _lacks(settings, "standardize") and has_name and not (source["tokens"] or INPUT_FIELDS in source):
-        yield "standardize", derive(how, "it suits the inputs and the models")
+        yield "standardize", derive(how, "this is the default for such inputs and models")
 
 
 def fit_to_graph(settings: Record, parts: Parts) -> Decisions:
@@ -86,7 +93,7 @@ def fit_to_graph(settings: Record, parts: Parts) -> Decisions:
     mixer = parts.mixer
     topology = parts.topology
     if _lacks(settings, "mixing_weights") and topology.weights in MIXING_WEIGHTS:
-        yield "mixing_weights", derive(topology.weights, "they suit the graph and the algorithm")
+        yield "mixing_weights", derive(topology.weights, "they are the default for this kind of graph and mixer")
     if _lacks(settings, "consensus_step_size"):
         limit = largest_step_size(mixer, topology.network, topology.matrices) if mixer else 1.0
         if mixer and "copies" in mixer.traits:  # CHOCO-Gossip is at least as stable as plain gossip
@@ -94,6 +101,14 @@ def fit_to_graph(settings: Record, parts: Parts) -> Decisions:
         step = min(0.5, 0.75 * limit)
         reason = "it is stable on this graph" if step == 0.5 else f"steps above {limit:.3g} are unstable on this graph"
         yield "consensus_step_size", derive(step, reason)
+
+
+def fix_time_constants(settings: Record, parts: Parts) -> Decisions:
+    """Yield each decaying schedule with its time constant, if that follows from the length of the run."""
+    for name in filter(settings.used.__contains__, SCHEDULE_SETTINGS):
+        spec = getattr(settings, name)
+        if (complete := name_time_constant(spec, settings.rounds)) != spec:
+            yield name, Decision(complete, Origin.FORMULA, f"the time constant of {spec} is a tenth of the rounds")
 
 
 def fit_choco_steps(settings: Record, parts: Parts) -> Decisions:

@@ -311,7 +311,7 @@ def _equip_devices(
     settings: Record, problem: Problem, facts: data.Metadata, hyperparameters: dict[str, Any]
 ) -> tuple[Problem, list[DeviceGroup]]:
     """Return the groups of devices with their models, losses and weights, and the problem that they train on."""
-    plain = attach_sparse_models(device_groups(settings, facts), facts)
+    plain = attach_sparse_models(device_groups(settings, facts), facts, bool(inputs.privacy_level(settings)))
     problem, customized = _attach_customization(settings, problem, facts, plain)
     problem = draw_byzantine_devices(settings, settings.seed).poison(problem, facts["outputs"])
     groups = _match_and_freeze_weights(settings, problem, facts, customized, hyperparameters)

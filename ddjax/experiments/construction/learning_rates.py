@@ -80,7 +80,7 @@ def choose_learning_rate(
     if "optimizer" in used and (
         rate := find_customary_rate(settings.optimizer, lambda: build_population().shapes[0].optimizer)
     ):
-        return DefaultRate(rate, "this is the customary rate of the optimizer")
+        return DefaultRate(rate, f"this is the default for {settings.optimizer}")
     # The curvature of a user's loss is unknown, so only the distillation of plain values limits its rate.
     distills_values = {"learning_rate", "distillation_weight"} <= used and not custom.has_logits
     if infer_task(problem.y) is not CLASSIFICATION and (distills_values or not custom.loss):
@@ -93,15 +93,25 @@ def choose_learning_rate(
         if not custom.loss or is_estimable(population, problem):
             return _choose_for_regression(settings, problem, inputs, population)
     shape = facts["inputs"]["shape"]
-    if math.prod(shape) <= _CIFAR_SIZE:
-        return DefaultRate(SGD_RATE)
     sample = problem.reference if is_private else inputs
     are_numbers = not facts["inputs"]["tokens"] and INPUT_FIELDS not in facts["inputs"]
+    is_unscaled = facts["standardized"]["inputs"]["how"] == "none"
+    if "mean_square" in facts["inputs"]:  # the inputs are sparse, and `sample` has their row numbers
+        return _raise_for_small_norm(shape, _round_power(facts["inputs"]["mean_square"]))
     if are_numbers and len(sample):
-        return _choose_by_norm(shape, _measure_power(sample), build_population)
-    # Token ids, sparse rows and normalized features do not grow in norm with their number.
-    has_unknown_norm = len(shape) < 2 and facts["standardized"]["inputs"]["how"] == "none"
-    return DefaultRate(SGD_RATE) if has_unknown_norm else _choose_by_norm(shape, 1.0, build_population)
+        power = _measure_power(sample) if is_unscaled or math.prod(shape) > _CIFAR_SIZE else 1.0
+        raised = _raise_for_small_norm(shape, power)
+        return raised if raised.rate > SGD_RATE else _lower_for_large_norm(shape, power, build_population)
+    # Token ids and normalized features do not grow in norm with their number.
+    if len(shape) < 2 and is_unscaled:
+        return DefaultRate(SGD_RATE)
+    return _lower_for_large_norm(shape, 1.0, build_population)
+
+
+def _raise_for_small_norm(shape: list[int], power: float) -> DefaultRate:
+    """Raise the rate as far as standardized inputs would, but at most to 1 / ‖x‖², and to 1 for the biases."""
+    rate = float(f"{min(SGD_RATE / power, 1 / (power * math.prod(shape)), 1):.2g}")
+    return DefaultRate(rate, "the inputs have a small norm") if rate > SGD_RATE else DefaultRate(SGD_RATE)
 
 
 def _measure_power(inputs: Any) -> float:
@@ -111,12 +121,17 @@ def _measure_power(inputs: Any) -> float:
     """
     sample = np.asarray(inputs[:: len(inputs) // _SAMPLE + 1], np.float32)
     # An offset lies in one direction, whereas the first principal component of photos has a third of their variance.
-    power = float(sample.var() + 3 * sample.mean() ** 2)
+    return _round_power(float(sample.var() + 3 * sample.mean() ** 2))
+
+
+def _round_power(power: float) -> float:
     return 2.0 ** round(math.log2(max(power, 1e-30))) if power < 0.5 else 1.0
 
 
-def _choose_by_norm(shape: list[int], power: float, build_population: Callable[[], Population]) -> DefaultRate:
+def _lower_for_large_norm(shape: list[int], power: float, build_population: Callable[[], Population]) -> DefaultRate:
     """Lower the rate for a layer whose input has a larger norm than a standardized image of CIFAR."""
+    if power * math.prod(shape) <= _CIFAR_SIZE:
+        return DefaultRate(SGD_RATE)
     # A model that pools over positions, such as a ResNet, has no layer that is as wide as its input.
     stacked = jax.tree.leaves([devices.params for devices in build_population().shapes])
     widest_layer = max(max(leaf.shape[1:], default=1) for leaf in stacked)

@@ -10,11 +10,9 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import DataSize, Preference
 from ddjax.backend.memo import compute_ahead
 from ddjax.data import PARTITIONS
-from ddjax.data.references import choose_reference_size
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import build_run_topology
 from ddjax.experiments.construction.inputs import load_device_dataset
-from ddjax.learning.optimizers import find_sgd_momentum
 from ddjax.mixing import COMPRESSORS
 from ddjax.mixing.average import weighted_average
 from ddjax.mixing.compression import round_to_bits
@@ -22,15 +20,9 @@ from ddjax.models import MODELS
 from ddjax.networks import Topology
 from ddjax.registry import partition_spec
 from ddjax.settings.distillation_weight import has_builtin_round
-from ddjax.settings.presets import resolve_preset
 from ddjax.settings.record import Decision, Decisions, Origin, Record
 from ddjax.settings.usage import may_read_reference
 
-PRESET = "the settings for which algorithms have their own defaults"
-WEIGHT_PRESET = "the default --distillation_weight with --augment"
-LIMIT_PRESET = "the default --polyak_limit"
-OPTAX_PRESET = "the default --polyak_limit for optax.sgd"
-REGRESSION_PRESET = "the default --polyak_limit of a regression"
 # On validation data, the accuracy of small CNNs hardly changes between the weights 3 and 10.
 _WEIGHT_WITH_AUGMENTATION = 6.0
 _TYPICAL_MESSAGE = (100, 100)
@@ -43,9 +35,8 @@ def _as_rule(list_preferences: Callable[[Record], Preferences]) -> Callable[[Rec
     @functools.wraps(list_preferences)
     def rule(settings: Record, sources: Any) -> Decisions:
         with contextlib.suppress(InputError):  # it is reported when the run is built, unless a sweep excludes the run
-            for name, (value, reason) in list_preferences(settings) if sources.prefers else ():
-                is_new = _may_change(settings, name) and value not in (None, getattr(settings, name))
-                if is_new and resolve_preset(PRESET, True):
+            for name, (value, reason) in list_preferences(settings):
+                if _may_change(settings, name) and value not in (None, getattr(settings, name)):
                     yield name, Decision(value, Origin.PREFERRED, reason)
 
     return rule
@@ -120,22 +111,14 @@ def limit_distillation_weight(settings: Record, sources: Any) -> Decisions:
     entry = settings.entry
     if not has_builtin_round(entry) or "distillation_weight" not in entry.names:
         return
-    # A sweep records this preset even if it has its own weight, because its absence marks an earlier release.
-    limit = resolve_preset(LIMIT_PRESET, 1.0) if "polyak_limit" in entry.names else 0.0
     if not settings.is_open("distillation_weight"):
         return
-    if limit and "polyak_limit" in settings.used and find_sgd_momentum(settings.optimizer) is None:
-        limit = resolve_preset(OPTAX_PRESET, limit)
-    if limit and _may_change(settings, "polyak_limit"):
-        reason = "a constant distillation weight can overshoot"
-        if has_real_targets(settings):
-            at_default_rate, at_given_rate = resolve_preset(REGRESSION_PRESET, [0.5, 0.5])
-            limit *= at_given_rate if settings.learning_rate else at_default_rate
-            reason = "unbounded targets can oscillate under a larger limit"
-        yield "polyak_limit", Decision(limit, Origin.PREFERRED, reason)
+    if _may_change(settings, "polyak_limit") and has_real_targets(settings):
+        yield "polyak_limit", Decision(0.5, Origin.PREFERRED, "unbounded targets can oscillate under a larger limit")
+    elif _may_change(settings, "polyak_limit"):
+        yield "polyak_limit", Decision(1.0, Origin.PREFERRED, "a constant distillation weight can overshoot")
     if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
-        weight = resolve_preset(WEIGHT_PRESET, _WEIGHT_WITH_AUGMENTATION)
-        yield "distillation_weight", Decision(weight, Origin.PREFERRED, "the images are augmented")
+        yield "distillation_weight", Decision(_WEIGHT_WITH_AUGMENTATION, Origin.PREFERRED, "the images are augmented")
 
 
 def has_real_targets(settings: Record) -> bool:
@@ -150,7 +133,10 @@ def prefer_for_data(settings: Record) -> Preferences:
     """Yield the preferences that depend on the dataset, which is loaded only if there are any."""
     for name, (choose, reason) in settings.entry.prefers.items():
         if callable(choose) and _may_change(settings, name):
-            yield name, Preference(choose(settings, summarize_data(settings).size), reason)
+            value = choose(settings, summarize_data(settings).size)
+            yield name, Preference(value, reason)
+            if value is not None:  # a later preference may read it
+                settings = settings.update({name: Decision(value, Origin.PREFERRED, reason)})
     is_natural = settings.partition and PARTITIONS.parse(settings.partition).entry.by_owner
     needs_none = is_natural and not may_read_reference(settings.entry, settings)
     if needs_none and _may_change(settings, "reference_dataset") and summarize_data(settings).has_owners:
@@ -172,8 +158,7 @@ def summarize_data(settings: Record) -> DataSummary:
     def summarize() -> DataSummary:
         dataset = load_device_dataset(settings)
         labels = dataset.outputs if dataset.has_labels else 0
-        reference = settings.reference_size or choose_reference_size(len(dataset.x_train))
-        size = DataSize(0 if dataset.next_token else labels, reference)
+        size = DataSize(0 if dataset.next_token else labels)
         return DataSummary(size, labels, bool(dataset.owners), dataset.y_train.dtype.kind == "f")
 
     names = "dataset", "task", "target_column", "loss_function", "partition", "reference_size", "examples_per_device"

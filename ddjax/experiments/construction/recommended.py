@@ -37,8 +37,6 @@ def recommend(settings: Record, sources: Any) -> Decisions:
 
 def _choose_value(settings: Record, name: str, value: Any) -> Any:
     """Return the value that a recommendation gives this run, or `None`; see `AlgorithmEntry.recommended`."""
-    if isinstance(value, dict) and "min_classes" in value:
-        return value["value"] if summarize_data(settings).labels >= value["min_classes"] else None
     with contextlib.suppress(InputError):  # it is reported when the run is built, unless a sweep excludes the run
         if isinstance(value, dict):
             return _choose_rule(settings, value["with_augment" if settings.augment else "first_suitable"])

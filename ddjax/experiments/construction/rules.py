@@ -13,10 +13,7 @@ from ddjax.experiments.construction import derived, implied, preferences, recomm
 from ddjax.settings.checks import drop_unused_settings
 from ddjax.settings.device_counts import compute_formulas, find_common_size
 from ddjax.settings.objects import bind_components
-from ddjax.settings.presets import resolve_preset
-from ddjax.settings.record import DEFAULTS, Decision, Decisions, Origin, Record, is_automatic
-
-DISPLACED_PRESET = "the defaults that a given setting switches off"
+from ddjax.settings.record import Decision, Decisions, Origin, Record, is_automatic
 
 
 class Sources(NamedTuple):
@@ -26,14 +23,12 @@ class Sources(NamedTuple):
       values: the values of keywords, flags and flag files.
       optional: names of the settings that are dropped, and not refused, if the run does not use them.
       stored: the values with which stored work began.
-      prefers: whether the algorithm's preferences apply; a convergence study takes algorithms as they are stated.
       checks_formulas: whether invalid values of formulas are refused at once; a sweep first applies its exclusions.
     """
 
     values: Mapping[str, Decision] = {}
     optional: Collection[str] = ()
     stored: Mapping[str, Decision] = {}
-    prefers: bool = True
     checks_formulas: bool = True
 
 
@@ -52,13 +47,6 @@ def _take_requested(settings: Record, sources: Sources) -> Decisions:
     yield from bind_components(settings.update({**sources.stored, **requested})).decisions.items()
 
 
-def _keep_displaced(settings: Record, sources: Sources) -> Decisions:
-    """Yield the defaults that a stored sweep has kept beside each given setting; new work keeps none."""
-    for cause, names in resolve_preset(DISPLACED_PRESET, {}).items():
-        if cause in sources.values:
-            yield from ((name, Decision(DEFAULTS[name], Origin.DEFAULT)) for name in names if settings.is_open(name))
-
-
 def _count_nodes(settings: Record, sources: Sources) -> Decisions:
     if settings.is_open("devices") and (size := find_common_size([settings.topology])):
         yield "devices", Decision(size, Origin.PREFERRED, "the graph has this many nodes")
@@ -66,7 +54,6 @@ def _count_nodes(settings: Record, sources: Sources) -> Decisions:
 
 RULES: tuple[tuple[Stage, Callable[[Record, Any], Decisions]], ...] = (
     (Stage.REQUEST, _take_requested),
-    (Stage.REQUEST, _keep_displaced),
     (Stage.REQUEST, _count_nodes),
     (Stage.ENTRIES, implied.fix_values),
     (Stage.REQUEST, lambda settings, sources: compute_formulas(settings, sources.checks_formulas)),
@@ -82,6 +69,7 @@ RULES: tuple[tuple[Stage, Callable[[Record, Any], Decisions]], ...] = (
     (Stage.DATA, implied.pin_parameters),
     (Stage.BUILD, derived.describe_data),
     (Stage.BUILD, derived.fit_to_graph),
+    (Stage.BUILD, derived.fix_time_constants),
     (Stage.BUILD, derived.fit_choco_steps),
     (Stage.BUILD, derived.fit_to_models),
 )

@@ -1,5 +1,6 @@
 """The choice to keep sparse inputs sparse, and the models for them."""
 
+import math
 from collections.abc import Iterator
 from typing import Any
 
@@ -93,11 +94,14 @@ def _explain_dense_linear_model(settings: Record, dataset: Dataset) -> str:
     return ""
 
 
-def attach_sparse_models(groups: list[Any], facts: Any) -> list[Any]:
+def attach_sparse_models(groups: list[Any], facts: Any, is_private: bool) -> list[Any]:
     """If the inputs are row numbers, move their matrix from the metadata `facts` to the models of the device groups."""
     if (matrix := facts["inputs"].get(MATRIX)) is None:
         return groups
     facts["inputs"] = {name: value for name, value in facts["inputs"].items() if name != MATRIX}
+    if not is_private:  # the default learning rate reads it
+        numbers = math.prod(matrix.shape)
+        facts["inputs"]["mean_square"] = float(matrix.power(2).sum() / numbers + 2 * (matrix.sum() / numbers) ** 2)
     facts["notes"] = [
         *facts["notes"],
         f"the inputs stay sparse, with {matrix.nnz / matrix.shape[0]:.0f} values per example",

@@ -34,7 +34,7 @@ from ddjax.registry import Registry
 from ddjax.settings.usage import learns_from_reference
 from ddjax.storage.migration.defaults import list_choco_steps
 from ddjax.storage.migration.inputs import examine_dataset, identify_sources, is_misread
-from ddjax.storage.migration.origins import Origin, read_origin
+from ddjax.storage.migration.origins import Release, read_origin
 from ddjax.storage.migration.runs import OLD_INPUTS, OLD_MODELS
 from ddjax.storage.stored_settings import list_derived, list_requested_flags
 from ddjax.version import REVISION
@@ -63,7 +63,7 @@ class _Run:
     """A stored run; `run[name]` is the value of a setting, or its default if the run has derived it."""
 
     config: Mapping[str, Any]
-    origin: Origin
+    origin: Release
     job: Job
 
     def __getitem__(self, name: str) -> Any:
@@ -749,4 +749,9 @@ _CORRECTIONS = (
     ),
     Correction(13, "if its examples have copies, some were both held out and trained on", _holds_out_copies),
     Correction(13, "if a column is mostly constant, a few extremes hid its typical values", _hides_typical_values),
+    Correction(
+        14,
+        "devices of one architecture started from different weights, unlike those of the authors' code",
+        lambda run: run.algorithm in (*_SENDS_CLASS_MEANS, "fml", "lg_fedavg") and not run["weights"],
+    ),
 )

@@ -1,6 +1,7 @@
 """Defaults that have changed, as the explicit settings with which stored work keeps its numbers."""
 
 import math
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,12 +13,12 @@ _CIFAR_SIZE = 32 * 32 * 3
 _CHOCO_STEPS = {"parameters": 0.04, "soft_decisions": 0.4, "logits": 1.0, "beer": 0.2, "lead": 1.0}
 
 
-def find_earlier_defaults(flags: dict[str, Any], release: int, config: Mapping[str, Any]) -> dict[str, Any]:
+def find_earlier_defaults(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> dict[str, Any]:
     """Return setting → value for what a run left open, and what ddjax 0.`release` chose differently from today.
 
     Args:
       flags: the run's settings, with `None` for those that it does not use.
-      release: `Origin.defaults`.
+      release: `Release.defaults`.
       config: the record of the run or, if it is unfinished, of a run with the same data and models; may be empty.
     """
     picked = config.get("picked", {})
@@ -29,14 +30,22 @@ def find_earlier_defaults(flags: dict[str, Any], release: int, config: Mapping[s
     steps = list_choco_steps(flags)
     if release <= 8 and len(steps) == 1:
         values["choco_step_size"] = min(steps)
-    return values | keep_consensus_step(flags | values, config) if values.get("choco_step_size") else values
+        if flags.get("consensus_step_size") == 0 and "consensus_step_size" in picked:
+            values["consensus_step_size"] = picked["consensus_step_size"]
+    return values
 
 
-def keep_consensus_step(flags: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the default `ζ` of a run with its own `choco_step_size`, on which that default depended until 0.13."""
-    step = config.get("picked", {}).get("consensus_step_size")
-    is_affected = step and flags.get("choco_step_size") and flags.get("consensus_step_size") == 0
-    return {"consensus_step_size": step} if is_affected else {}
+def keep_derived_values(flags: Mapping[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that a run has derived, if this version may derive others for further seeds than 0.13 did."""
+    data = config.get("data", {})
+    is_unscaled = data.get("standardized", {}).get("inputs", {}).get("how") == "none"
+    is_affected = {
+        "consensus_step_size": flags.get("choco_step_size"),
+        "choco_step_size": re.search("low_rank|powersgd", flags.get("compressor") or ""),
+        "learning_rate": is_unscaled and data.get("task") == "classification",
+    }
+    picked = config.get("picked", {})
+    return {name: picked[name] for name in picked.keys() & is_affected if is_affected[name] and flags.get(name) == 0}
 
 
 def has_halved_limit(flags: Mapping[str, Any], release: int, config: Mapping[str, Any]) -> bool:

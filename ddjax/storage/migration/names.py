@@ -28,6 +28,16 @@ def rename_presets(presets: Mapping[str, Any]) -> dict[str, Any]:
     return json.loads(re.sub(pattern, lambda name: names[name[0]], json.dumps(presets)))
 
 
+def drop_class_thresholds(presets: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove the recommended values that applied from some number of classes on; the stored runs keep these values."""
+    return {
+        name: {key: x for key, x in preset.items() if not (isinstance(x, dict) and "min_classes" in x)}
+        if isinstance(preset, dict)
+        else preset
+        for name, preset in presets.items()
+    }
+
+
 def rename_columns(table: "pd.DataFrame") -> "pd.DataFrame":
     """Return a table of a sweep with today's names, in which earlier and new rows may have been concatenated."""
     import pandas as pd  # slow to import

@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 from ddjax.errors import InputError
 from ddjax.version import FORMAT, __version__
 
-ORIGIN = "origin"  # key under which a translated record has the fields of its `Origin`
+ORIGIN = "origin"  # key under which a translated record has the fields of its `Release`
 # A setting of today's `fedmd`. Flags without it are of the first format, whose `fedmd` was another algorithm.
 _OF_SECOND_FORMAT = "distillation_epochs"
 
 
-class Origin(NamedTuple):
+class Release(NamedTuple):
     """What a record says about the release that wrote it.
 
     Attributes:
@@ -25,7 +25,7 @@ class Origin(NamedTuple):
     defaults: int
 
 
-def read_origin(record: Mapping[str, Any], flags: Mapping[str, Any]) -> Origin:
+def read_origin(record: Mapping[str, Any], flags: Mapping[str, Any]) -> Release:
     """Return the origin of a record with these settings of a run.
 
     Raises:
@@ -36,11 +36,11 @@ def read_origin(record: Mapping[str, Any], flags: Mapping[str, Any]) -> Origin:
             f"ddjax {record['versions']['ddjax']} stored this work; upgrade ddjax {__version__} to open it"
         )
     if ORIGIN in record:
-        return Origin(**record[ORIGIN])
+        return Release(**record[ORIGIN])
     if "format" in record:
-        return Origin(record["format"], record["revision"])
+        return Release(record["format"], record["revision"])
     release = record.get("defaults_of", "0.5" if record.get("earlier_defaults", True) else "0.6")
-    return Origin(1 if has_first_format(flags) else 2, int(release.removeprefix("0.")))
+    return Release(1 if has_first_format(flags) else 2, int(release.removeprefix("0.")))
 
 
 def has_first_format(flags: Mapping[str, Any]) -> bool:

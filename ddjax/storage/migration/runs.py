@@ -55,7 +55,7 @@ def load_stored_config(folder: Path) -> dict[str, Any]:
 def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return today's form of the content of a `config.json`.
 
-    Settings that did not exist get their defaults. A translated record also has its `Origin`. Its `data` are empty if
+    Settings that did not exist get their defaults. A translated record also has its `Release`. Its `data` are empty if
     it has the first format.
 
     Raises:

@@ -10,7 +10,7 @@ Quantities = dict[str, np.ndarray]
 def upgrade_measurements(
     values: Mapping[str, np.ndarray], devices: Mapping[str, np.ndarray], costs: Iterable[str]
 ) -> tuple[Quantities, Quantities]:
-    """Fill with NaN what commit ff833ea3 did not store: round 0, and some of the `costs`.
+    """Fill with NaN the disagreement, which 0.13 lacked, and round 0 and some `costs`, which ff833ea3 lacked.
 
     Args:
       values: name → `[T]`, with the entry `round`.
@@ -23,6 +23,7 @@ def upgrade_measurements(
     def pad(array: np.ndarray) -> np.ndarray:
         return np.insert(array, [0] * unmeasured, np.nan, axis=0)
 
-    missing = {name: np.full(len(rounds), np.nan) for name in costs if name not in values}
+    missing = {name: np.full(len(rounds), np.nan) for name in (*costs, "disagreement") if name not in values}
     padded = {name: pad(column) for name, column in {**values, **missing}.items()}
+    devices = {**devices, "disagreement": devices.get("disagreement", np.nan * devices["consensus_error"])}
     return padded, {name: pad(rows) for name, rows in devices.items()}

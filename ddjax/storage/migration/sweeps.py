@@ -4,24 +4,25 @@ The finished runs of a translated sweep keep their `config.json`, which is trans
 only added, and has checksums. Only `sweep.json` is written anew.
 """
 
-import dataclasses
+import contextlib
 import functools
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.experiments.construction.preferences import OPTAX_PRESET
+from ddjax.errors import InputError
 from ddjax.experiments.construction.rules import imply_again
 from ddjax.experiments.sweep_runs import BUILTIN_LISTED, SweepRun, hashed_run_name, split_copy, used_values
+from ddjax.settings.checks import drop_unused_settings
 from ddjax.settings.conditions import BINDING, escapes_condition
 from ddjax.settings.fields import Deferred
 from ddjax.settings.grids import ANNOTATIONS
-from ddjax.settings.record import REQUESTED, Record
+from ddjax.settings.record import REQUESTED, Decision, Origin, Record
 from ddjax.settings.settings import Settings
-from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates, has_halved_limit, keep_consensus_step
-from ddjax.storage.migration.names import rename_presets, rename_settings
-from ddjax.storage.migration.origins import ORIGIN, Origin, has_first_format, read_origin
+from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates, has_halved_limit, keep_derived_values
+from ddjax.storage.migration.names import drop_class_thresholds, rename_presets, rename_settings
+from ddjax.storage.migration.origins import ORIGIN, Release, has_first_format, read_origin
 from ddjax.storage.migration.runs import load_stored_config, reset_replaced_settings, upgrade_flags
 from ddjax.storage.stored_settings import list_default_flags
 from ddjax.version import FORMAT
@@ -29,6 +30,12 @@ from ddjax.version import FORMAT
 # Key of a translated plan, which stays when the plan is written. Its value maps the name of each run that keeps earlier
 # defaults to the names of these settings.
 KEPT = "kept_defaults"
+# Settings for which some release until 0.13 chose another value than this one does. A plan has no origins, so each
+# stored run keeps them all.
+_ONCE_CHOSEN: tuple[str, ...] = "mixing", "parameter_mixing", "consensus", "optimizer", "learning_rate", "weight_decay"
+_ONCE_CHOSEN += "local_steps", "local_epochs", "distillation_weight", "polyak_limit", "divergence"
+_ONCE_CHOSEN += "reference_batch_size", "draws_per_example", "sharpening_temperature", "divergence_threshold"
+_ONCE_CHOSEN += ("reference_dataset",)
 _OF_REVISION_2 = "l1_penalty"  # since this setting exists, runs list the same settings as used as they do today
 # Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
 # FedMD and its like have gained the compressor in 0.12.
@@ -38,7 +45,7 @@ _FIRST_RATE = 0.05  # the default learning rate of the first format, which its r
 
 
 def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Return today's form of the content of the `sweep.json` in a folder; a translated plan also has its `Origin`.
+    """Return today's form of the content of the `sweep.json` in a folder; a translated plan also has its `Release`.
 
     Raises:
       InputError: a later release wrote the plan.
@@ -49,21 +56,22 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     plan = dict(stored) if "format" in stored else _translate_plan(stored, folder, origin)
     cells = {name: dict(values) for name, values in plan["cells"].items()}
     restored = dict(plan.get(KEPT, {}))
-    finished = {repr(x | {"seed": 0}): name for name, x in cells.items() if (folder / "cells" / name).is_dir()}
+    finished = {repr(x | {"seed": 0}): name for name, x in plan["cells"].items() if (folder / "cells" / name).is_dir()}
     for name, values in cells.items():
-        if "study_settings" in values or not (values.get("polyak_limit") or values.get("choco_step_size")):
-            continue
         sibling = finished.get(repr(values | {"seed": 0}), name)
         config = load_stored_config(folder / "cells" / name) or load_stored_config(folder / "cells" / sibling)
+        derived = {} if "study_settings" in values else keep_derived_values(values, config)
         if has_halved_limit(values, origin.defaults, config):
             values["polyak_limit"] /= 2
-        if step := keep_consensus_step(values, config):
-            values |= step
-            restored[name] = [*restored.get(name, ()), *step]
+        has_targets = has_estimates(values) or values.get("consensus") == "tracking"
+        values |= {"draws_per_example": 0 if has_targets and values["reference_batch_size"] else None} | derived
+        restored[name] = [*dict.fromkeys([*restored.get(name, ()), *derived, *_ONCE_CHOSEN])]
+    if "presets" in plan:
+        plan["presets"] = drop_class_thresholds(plan["presets"])
     return plan | {"cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
 
 
-def _translate_plan(stored: Mapping[str, Any], folder: Path, origin: Origin) -> dict[str, Any]:
+def _translate_plan(stored: Mapping[str, Any], folder: Path, origin: Release) -> dict[str, Any]:
     """Translate a plan of the first or the second format into the third."""
     is_first = "began" in stored or origin.format == 1
     cells = {name: _upgrade_values(values, folder / "cells" / name) for name, values in stored["cells"].items()}
@@ -82,8 +90,7 @@ def _translate_plan(stored: Mapping[str, Any], folder: Path, origin: Origin) -> 
             restored[name] = [*defaults]
     plan = {**stored, "cells": cells, KEPT: restored}
     if "presets" in stored:
-        unrecorded = {OPTAX_PRESET: 0.0} if origin.defaults <= 5 else {}
-        plan["presets"] = unrecorded | rename_presets(stored["presets"])
+        plan["presets"] = rename_presets(stored["presets"])
     # Of the commits without a version of their own, only the last wrote checkpoints, for which the revision counts.
     version = stored["versions"]["ddjax"]
     return plan | {"revision": 3 if ".dev" in version else int(version.split(".")[1])}
@@ -119,7 +126,7 @@ def list_needed_configs(stored: Mapping[str, Any]) -> list[str]:
     """Return the runs whose `config.json` `upgrade_plan` needs, besides one of all that differ only in numbers."""
     if "format" in stored:
         runs = stored["cells"] if stored["format"] < FORMAT else {}
-        return [name for name, values in runs.items() if values.get("choco_step_size")]
+        return [*{repr(values | {"seed": 0}): name for name, values in reversed(runs.items())}.values()]
     runs = {name: {"algorithm": "", **values} for name, values in stored.get("cells", {}).items()}
     return [name for name, flags in runs.items() if flags["algorithm"] == "fedmd" or reset_replaced_settings(flags)]
 
@@ -137,22 +144,24 @@ def sketch_config(plan: Mapping[str, Any], name: str) -> dict[str, Any]:
     }
 
 
-def list_requested_names(plan: Mapping[str, Any]) -> set[str]:
-    """Return the names that this version gives to the runs of the command of a translated plan; else an empty set."""
-    names = plan["cells"] if KEPT in plan else ()
-    requested = {name: _reset_kept(plan["cells"][name], plan[KEPT].get(name, ())) for name in names}
-    return {
-        hashed_run_name(values | {"target_accuracy": None}) + split_copy(name)[1] for name, values in requested.items()
-    }
+def is_planned_by(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> bool:
+    """Return whether the command of a translated plan has given these runs, whose names may differ from the stored."""
+    if KEPT not in plan or len(runs) != len(plan["cells"]):
+        return False
+    continued = keep_defaults(runs, plan["cells"], plan)
+    changed = {name for run, new in zip(runs, continued, strict=True) for name in _list_differences(run.values, new)}
+    is_same_command = not any(f"{name}=" in plan["command"] for name in changed)
+    stored = {_name_values(values) + split_copy(name)[1] for name, values in plan["cells"].items()}
+    return is_same_command and stored == {run.name for run in continued}
 
 
-def _reset_kept(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
-    return {**values, **{name: BUILTIN_LISTED[name].default for name in names}}
+def _name_values(values: Mapping[str, Any]) -> str:
+    return hashed_run_name({**values, "target_accuracy": None})
 
 
 def halve_limits(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> dict[str, dict[str, Any]]:
     """Return the stored regressions whose `polyak_limit` only the planned `runs` can translate, as none is finished."""
-    if ORIGIN not in plan or Origin(**plan[ORIGIN]).defaults < 6:
+    if ORIGIN not in plan or Release(**plan[ORIGIN]).defaults < 6:
         return {}
     planned = {run.name for run in runs if run.settings.get_origin("polyak_limit") not in REQUESTED}
     candidates = {
@@ -160,34 +169,65 @@ def halve_limits(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> dict[str,
         for name, values in plan["cells"].items()
         if values.get("polyak_limit") == 1 and values.get("learning_rate") == 0
     }
-    return {name: x for name, x in candidates.items() if hashed_run_name(x | {"target_accuracy": None}) in planned}
+    return {name: x for name, x in candidates.items() if _name_values(x) in planned}
 
 
 def keep_defaults(
     runs: Sequence[SweepRun], saved: Mapping[str, dict[str, Any]], plan: Mapping[str, Any]
 ) -> list[SweepRun]:
     """Give the planned `runs` the earlier defaults of the `saved` runs that differ from them at most in the seed."""
-    configurations = {}
-    for name, settings in plan.get(KEPT, {}).items():
-        requested = _reset_kept(saved[name], settings) | {"seed": 0}
-        configurations[repr(requested)] = requested, {setting: saved[name][setting] for setting in settings}
+    if not plan.get(KEPT):
+        return list(runs)
+    stored = {
+        repr(saved[name] | {"seed": 0}): (saved[name], names) for name, names in plan[KEPT].items() if name in saved
+    }
+    planned = {repr(run.values | {"seed": 0}): run for run in runs}
+    matches: dict[str, dict[str, dict[str, Any]]] = {key: {} for key in planned}
+    for key, run in planned.items():
+        for stored_key, (values, names) in stored.items():
+            if (defaults := _find_kept_defaults(run, values, names)) is not None:
+                matches[key][stored_key] = defaults
+    # A run that lacks a setting matches stored runs with any value of it, so the runs that have the setting go first.
+    chosen: dict[str, dict[str, Any]] = {}
+    claimed = set()
+    for key in sorted(planned, key=lambda key: (min(map(len, matches[key].values()), default=0), len(matches[key]))):
+        if free := [stored_key for stored_key in matches[key] if stored_key not in claimed]:
+            nearest = min(free, key=lambda stored_key: len(matches[key][stored_key]))
+            claimed.add(nearest)
+            chosen[key] = matches[key][nearest]
+    return [_apply_defaults(run, chosen.get(repr(run.values | {"seed": 0}), {})) for run in runs]
 
-    def keep(run: SweepRun) -> SweepRun:
-        for requested, defaults in configurations.values():
-            seeded = requested | {"seed": run.values["seed"]}
-            has_its_name = hashed_run_name(seeded | {"target_accuracy": None}) == split_copy(run.name)[0]
-            if has_its_name or not _classify_differences(seeded, run).changed:
-                values = run.values | defaults
-                name = hashed_run_name(values) + split_copy(run.name)[1]
-                return run._replace(name=name, settings=dataclasses.replace(run.settings, **defaults), values=values)
+
+def _find_kept_defaults(run: SweepRun, stored: Mapping[str, Any], names: Collection[str]) -> dict[str, Any] | None:
+    """Return the values of `names` that turn a planned run into a stored one; `None` if there are no such values."""
+    values = {**stored, "seed": run.values["seed"]}
+    differing = {name for name, x in run.values.items() if None not in (x, values.get(name)) and x != values[name]}
+    kept = {name for name in names if run.settings.get_origin(name) not in (*REQUESTED, Origin.FORMULA)}
+    if any(not _is_same_value(values[name], run.values[name]) for name in differing - kept - {*ANNOTATIONS, "include"}):
+        return None
+    defaults = {name: x for name in kept if (x := values.get(name)) not in (None, run.values.get(name))}
+    with contextlib.suppress(InputError):
+        changed = _apply_defaults(run, defaults)
+        if _name_values(values) == split_copy(changed.name)[0] or not _classify_differences(values, changed).changed:
+            return defaults
+    return None
+
+
+def _apply_defaults(run: SweepRun, defaults: Mapping[str, Any]) -> SweepRun:
+    if not defaults:
         return run
-
-    return [*map(keep, runs)]
+    decisions = {name: Decision(value, Origin.STORED) for name, value in defaults.items()}
+    settings = imply_again(run.settings.update(decisions))
+    settings = drop_unused_settings(
+        settings, [key for key, x in settings.decisions.items() if x.origin is Origin.PREFERRED]
+    )
+    values = run.values | used_values(settings)
+    return run._replace(name=hashed_run_name(values) + split_copy(run.name)[1], settings=settings, values=values)
 
 
 def explain_mismatch(stored: Mapping[str, Any], runs: Sequence[SweepRun], plan: Mapping[str, Any]) -> str:
     """Return why the command of a stored run no longer plans it, if a correction is the cause; else an empty text."""
-    if ORIGIN not in plan or Origin(**plan[ORIGIN]).defaults >= 12 or stored.get("compressor") is not None:
+    if ORIGIN not in plan or Release(**plan[ORIGIN]).defaults >= 12 or stored.get("compressor") is not None:
         return ""
     if not any(_classify_differences(stored, run).changed == {"compressor"} for run in runs):
         return ""
