@@ -38,6 +38,7 @@ from ddjax.storage.configs import holds_sweep, read_config
 from ddjax.storage.costs import describe_simulated_costs, recompute_simulated_costs
 from ddjax.storage.files import find_newest, write_atomically
 from ddjax.storage.migration.corrections import describe_errors, examine_runs
+from ddjax.storage.stored_settings import list_requested_flags
 from ddjax.text.commands import command_invocation
 
 # Settings that do not distinguish curves.
@@ -185,7 +186,7 @@ def plot(
     curves = []
     for folder in runs:
         config, columns = _read_curve(folder, clock, include)
-        curves.append((config["flags"], columns))
+        curves.append((list_requested_flags(config), columns))  # derived values may differ between seeds
         if not say:
             continue
         for warning in describe_errors(str(folder), examine_runs({"": config}, "run").values()):

@@ -63,7 +63,8 @@ class Study:
         for curve in curves:
             for number in range(len(curve.cells)):
                 columns = {
-                    name: curve.values[_name_quantity(name)][number] for name in ("objective", *ERRORS, *[*COSTS][1:])
+                    name: curve.values[_name_quantity(name)][number]
+                    for name in ("objective", *ERRORS, "disagreement", *[*COSTS][1:])
                 }
                 tables.append(pd.DataFrame(next(rows) | {"round": curve.rounds} | columns))
                 floors += [{name: find_resolution(curve, _name_quantity(name)) for name in ERRORS}] * len(curve.rounds)

@@ -37,12 +37,12 @@ def check_equal_work(runs: Iterable[Work], remedy: str = "give") -> None:
         if len(flags) < 2 or defaults[flags[0]] == defaults[flags[1]]:
             continue
         flags.sort(key=lambda flag: flag == "")
-        preferred, other = flags[:2]
+        preferred, rival = flags[:2]
         # Some algorithms need SGD or a reference set, so all must have these.
         equal = {"optimizers": "--optimizer=sgd", "private examples": "--reference_size"}.get(aspect, preferred)
         raise InputError(
             f"the defaults give the algorithms different {aspect}, because {defaults[preferred]} has {preferred}, "
-            f"unlike {defaults[other]}; {remedy} {equal} for all of them"
+            f"unlike {defaults[rival]}; {remedy} {equal} for all of them"
         )
 
 

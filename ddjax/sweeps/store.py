@@ -41,7 +41,7 @@ from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.settings.grids import ANNOTATIONS
-from ddjax.settings.record import Record
+from ddjax.settings.record import Origin, Record
 from ddjax.storage import files, layout
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration import corrections
@@ -132,9 +132,8 @@ class Store:
         with_defaults = migration.keep_defaults(cells, saved, plan)
         fresh = [new if run is planned else run for planned, run, new in zip(cells, with_defaults, fresh, strict=True)]
         pairs = zip(cells, with_defaults, strict=True)
-        self.kept_defaults = sorted(
-            {name for old, new in pairs for name in old.values if new.values[name] not in (None, old.values[name])}
-        )
+        changes = (new.settings.decisions.items() for planned, new in pairs if new is not planned)
+        self.kept_defaults = sorted({name for items in changes for name, x in items if x.origin is Origin.STORED})
         cells = with_defaults
         # The name that this version gives to a stored run → the name under which it is stored.
         names = {hashed_run_name(_identifying_flags(saved[name])) + split_copy(name)[1]: name for name in saved}

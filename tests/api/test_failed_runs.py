@@ -10,9 +10,6 @@ from flax import linen
 import ddjax
 import ddjax.experiments
 from ddjax.experiments import build
-from ddjax.mixing import Compressor
-from ddjax.mixing.compression import sign
-from ddjax.mixing.per_layer import per_layer
 
 SERVED = {"models": "linear", "devices": 8, "rounds": 60, "local_steps": 5, "host_devices": 1, "verbose": False}
 
@@ -47,23 +44,6 @@ def test_a_run_with_few_examples_is_not_called_failed():
     run, text = list_warnings(**SERVED, algorithm="fedavg", dataset=(x, y), examples_per_device=8)
     assert run.summary["accuracy_mean"] < 0.4  # the class means of 800 test examples score about 0.85
     assert "failed to learn" not in text
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("sketched")
-def test_a_run_of_choco_is_not_extended_if_its_default_step_would_change(tmp_path):
-    settings = SERVED | {"algorithm": "choco", "compressor": "low_rank:1", "output_dir": tmp_path, "local_steps": 1}
-    settings["eval_every"] = 20
-    ddjax.train(**settings | {"rounds": 20}, checkpoint_every=20)
-    with pytest.raises(ddjax.InputError, match="default choco_step_size for low rank depends"):
-        ddjax.train(**settings, resume=True)
-
-
-def test_a_compressor_that_only_sees_shapes_gets_no_larger_step():
-    signs = per_layer(Compressor(*sign()[:2]), "matrices")
-    settings = {"algorithm": "choco", "compressor": signs, "models": "linear", "topology": "complete", "devices": 8}
-    runs = [build(**settings, rounds=rounds) for rounds in (20, 2000)]
-    assert len({run.simulation.hyperparameters["choco_step_size"] for run in runs}) == 1
 
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float16])

@@ -50,6 +50,7 @@ def make_leaky():
 
 def test_the_limits_of_a_rule_are_built_in_rules_with_their_bytes_and_times_and_an_edit_is_noticed():
     settings = RUN | {"clock": "phones", "compressor": "uint8", "leak": [0.0, 1.0], "output_dir": "out"}
+    settings["draws_per_example"] = 0
     table = ddjax.sweep(**settings, consensus=["fresh_tracking", "neighbors", make_leaky()]).query("round == 6")
     values = table[["loss", "disagreement", "bytes_sent_total", "seconds_phones"]].to_numpy()
     np.testing.assert_allclose(values[:2], values[2:], rtol=1e-4)

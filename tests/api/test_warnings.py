@@ -14,6 +14,7 @@ from ddjax.errors import warn_user
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
 WEAK = {"rounds": 2, "devices": 4, "models": "linear", "dataset": "synthetic_classification", "verbose": False}
+WEAK |= {"algorithm": "fedprox", "local_steps": 1}
 
 
 def current_line():
@@ -50,7 +51,7 @@ def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         line = current_line()
-        ddjax.sweep(**WEAK, algorithm=["distillation", counting])
+        ddjax.sweep(**WEAK | {"algorithm": ["fedprox", counting]})
     for words in ("weak setting", "from a hook"):
         assert {*locate(caught, words)} == {(__file__, line + 1)}
 

@@ -175,7 +175,7 @@ def sweep(tmp_path, **keywords):
     "keywords",
     [
         {"topology": ["ring", "torus", "erdos_renyi:0.4"], "devices": 16},
-        {"algorithm": ["dsgd", "choco", "fedprox"], "devices": 4},
+        {"algorithm": ["dsgd", "choco", "fedadam"], "devices": 4},
         {"algorithm": "dsgd", "optimizer": ["sgd", "adamw"], "devices": 4},
         {"dataset": "synthetic_regression", "learning_rate": [0, 0.001], "devices": 4},
     ],

@@ -82,6 +82,6 @@ def test_a_count_of_bytes_says_that_it_leaves_out_the_reference_set(reference):
 
 
 def test_a_caption_lists_algorithms_as_a_sentence_does():
-    optimizers = {"distillation": "adam", "local": "sgd", "dsgd": "sgd", "choco": "sgd"}
-    results = tabulate(*({"algorithm": name, "optimizer": value} for name, value in optimizers.items()))
-    assert "(Adam for Distillation; SGD for Local training, D-SGD and CHOCO-SGD)." in write_caption(results)
+    sizes = {"distillation": 32, "local": 16, "dsgd": 16, "choco": 16}
+    results = tabulate(*({"algorithm": name, "batch_size": value} for name, value in sizes.items()))
+    assert "(32 for Distillation; 16 for Local training, D-SGD and CHOCO-SGD)." in write_caption(results)

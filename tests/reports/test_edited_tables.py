@@ -117,9 +117,11 @@ def test_a_name_gives_no_direction_and_no_unit(name):
 
 @pytest.mark.parametrize("metric", ["rounds", "bytes"])
 def test_a_cost_is_best_only_if_it_beats_what_a_rival_needed_between_evaluations(metric):
-    # D-SGD has reached 0.55 by round 20, and gossip needs at least 21 rounds.
+    # D-SGD has reached 0.55 by round 20, and gossip needs at least 21 rounds, of which the last may be free.
     numbers = ddjax.report([sweep(0.9), sweep(0.6, "gossip")]).table(metric=metric, target=0.55, numbers=True)
-    assert numbers["best"].tolist() == [True, False]
+    assert numbers["best"].tolist() == [metric == "rounds", False]
+    numbers = ddjax.report([sweep(0.9), sweep(0.6, "gossip")]).table(metric=metric, target=0.45, numbers=True)
+    assert not numbers["best"].iloc[1]
     # Both reach 0.2 by round 10. CHOCO sends a tenth per round, but D-SGD may have needed only one round.
     table = pd.concat([sweep(0.9), sweep(0.9, "choco")])
     assert not ddjax.report(table).table(metric=metric, target=0.2, numbers=True)["best"].any()

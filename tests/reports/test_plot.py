@@ -187,13 +187,13 @@ def test_no_two_curves_look_alike():
     assert len(curves(figure)) == len({*curves(figure).values()}) == 54
 
 
-def test_error_bars_and_tick_labels_do_not_cover_each_other():
+def test_points_keep_their_places_and_tick_labels_do_not_cover_each_other():
     figure = ddjax.plot(tabulate(algorithm=["dsgd", "choco"], devices=[1000, 1001, 1010, 2000, 90000]), x="devices")
     renderer = FigureCanvasAgg(figure).get_renderer()
     figure.draw(renderer)
     (axes,) = figure.axes
     first, second = (bars.get_transform().transform(bars.get_segments()[0])[0, 0] for bars in axes.collections)
-    assert abs(second - first) > 3
+    assert first == second == axes.transData.transform((1000, 0))[0]
     boxes = [label.get_window_extent(renderer) for label in axes.get_xticklabels() if label.get_text()]
     assert len(boxes) == 2
     assert not any(one.overlaps(other) for one, other in itertools.combinations(boxes, 2))
@@ -397,14 +397,13 @@ def test_the_command_draws_a_part_of_a_sweep(tmp_path, capsys):
 def test_a_sweep_keeps_its_gaps_its_warnings_and_its_colours(tmp_path):
     small = {"models": "linear", "devices": 9, "rounds": 2, "verbose": False}
     with pytest.warns(UserWarning, match="weak setting"):
-        results = ddjax.sweep(algorithm=["gossip", "local_dsgd", "distillation"], **small, output_dir=tmp_path)
+        results = ddjax.sweep(
+            algorithm=["gossip", "local_dsgd", "fedprox"], local_steps=1, **small, output_dir=tmp_path
+        )
     np.testing.assert_allclose(results["spectral_gap"].dropna(), 2 / 3 * (1 - np.cos(2 * np.pi / 9)), rtol=1e-6)
-    assert re.match(r"Distillation \(1 run\): weak setting", ddjax.report(tmp_path).note)
-    assert "raise --rounds" in ddjax.report(tmp_path).note
-    assert ddjax.plot(tmp_path).caption.endswith(
-        "Distillation (1 run): distillation draws each reference example fewer than 16 times, so its distillation "
-        "targets lag far behind."
-    )
+    assert re.match(r"FedProx \(1 run\): weak setting", ddjax.report(tmp_path).note)
+    assert "raise --local_steps" in ddjax.report(tmp_path).note
+    assert ddjax.plot(tmp_path).caption.endswith("(1 run): with one local step, fedprox equals fedavg.")
     whole, part = (curves(ddjax.plot(table)) for table in (results, results.query("algorithm == 'local_dsgd'")))
     assert [line.get_color() for line in part.values()] == [whole[label].get_color() for label in part]
 

@@ -31,17 +31,14 @@ def restore_presets(
       say: function that is told which presets differ from those of this version.
     """
 
-    def try_continuing(request: GivenSettings) -> bool:
-        with contextlib.suppress(InputError):  # reported when the runs are planned for good
-            return continues(request)
-        return False
-
     current = request.presets
     if current is None or not request.reread:
         return request
     candidates = [plan["presets"] for plan in plans if "presets" in plan]
-    is_continued = plans and try_continuing(request)  # this also adds the recommended values to `current`
-    if not is_continued and any("presets" not in plan for plan in plans):
+    if plans:
+        with contextlib.suppress(InputError):  # it is reported when the runs are planned for good
+            continues(request)  # which adds the recommended values to `current`
+    if any("presets" not in plan for plan in plans):
         candidates += _list_earlier_presets()
     for presets in {json.dumps(presets): presets for presets in candidates}.values():
         if changed := [name for name in current if presets.get(name, current[name]) != current[name]]:

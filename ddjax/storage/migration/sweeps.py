@@ -18,7 +18,7 @@ from ddjax.settings.checks import drop_unused_settings
 from ddjax.settings.conditions import BINDING, escapes_condition
 from ddjax.settings.fields import Deferred
 from ddjax.settings.grids import ANNOTATIONS
-from ddjax.settings.record import REQUESTED, Decision, Origin, Record
+from ddjax.settings.record import DEFAULTS, REQUESTED, Decision, Origin, Record
 from ddjax.settings.settings import Settings
 from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates, has_halved_limit, keep_derived_values
 from ddjax.storage.migration.names import drop_class_thresholds, rename_presets, rename_settings
@@ -163,13 +163,13 @@ def halve_limits(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> dict[str,
     """Return the stored regressions whose `polyak_limit` only the planned `runs` can translate, as none is finished."""
     if ORIGIN not in plan or Release(**plan[ORIGIN]).defaults < 6:
         return {}
-    planned = {run.name for run in runs if run.settings.get_origin("polyak_limit") not in REQUESTED}
-    candidates = {
+    limited = (run.settings for run in runs if run.settings.get_origin("polyak_limit") is Origin.PREFERRED)
+    datasets = {settings.dataset for settings in limited if settings.polyak_limit == 0.5}
+    return {
         name: values | {"polyak_limit": 0.5}
         for name, values in plan["cells"].items()
-        if values.get("polyak_limit") == 1 and values.get("learning_rate") == 0
+        if values.get("polyak_limit") == 1 and values.get("learning_rate") == 0 and values["dataset"] in datasets
     }
-    return {name: x for name, x in candidates.items() if _name_values(x) in planned}
 
 
 def keep_defaults(
@@ -202,10 +202,15 @@ def _find_kept_defaults(run: SweepRun, stored: Mapping[str, Any], names: Collect
     """Return the values of `names` that turn a planned run into a stored one; `None` if there are no such values."""
     values = {**stored, "seed": run.values["seed"]}
     differing = {name for name, x in run.values.items() if None not in (x, values.get(name)) and x != values[name]}
-    kept = {name for name in names if run.settings.get_origin(name) not in (*REQUESTED, Origin.FORMULA)}
-    if any(not _is_same_value(values[name], run.values[name]) for name in differing - kept - {*ANNOTATIONS, "include"}):
+    open_names = {name for name in names if run.settings.get_origin(name) not in (*REQUESTED, Origin.FORMULA)}
+    if any(
+        not _is_same_value(values[name], run.values[name])
+        for name in differing - open_names - {*ANNOTATIONS, "include"}
+    ):
         return None
-    defaults = {name: x for name in kept if (x := values.get(name)) not in (None, run.values.get(name))}
+    unlisted = {name: DEFAULTS[name] for name in open_names if run.settings.get_origin(name) is Origin.PREFERRED}
+    listed = {name: values[name] for name in open_names if values.get(name) is not None}
+    defaults = {name: x for name, x in (unlisted | listed).items() if x != run.values.get(name)}
     with contextlib.suppress(InputError):
         changed = _apply_defaults(run, defaults)
         if _name_values(values) == split_copy(changed.name)[0] or not _classify_differences(values, changed).changed:
@@ -229,7 +234,7 @@ def explain_mismatch(stored: Mapping[str, Any], runs: Sequence[SweepRun], plan: 
     """Return why the command of a stored run no longer plans it, if a correction is the cause; else an empty text."""
     if ORIGIN not in plan or Release(**plan[ORIGIN]).defaults >= 12 or stored.get("compressor") is not None:
         return ""
-    if not any(_classify_differences(stored, run).changed == {"compressor"} for run in runs):
+    if not any(_classify_differences(stored, run).changed - {*_ONCE_CHOSEN} == {"compressor"} for run in runs):
         return ""
     return (
         f"it has results with an error that ddjax 0.12 has corrected (a shared --compressor did not reach "

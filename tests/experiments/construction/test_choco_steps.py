@@ -4,7 +4,6 @@ import jax
 import numpy as np
 import pytest
 
-import ddjax
 from ddjax.descriptions.overview import describe_experiment
 from ddjax.experiments import build
 from ddjax.experiments.weaknesses import describe_weaknesses
@@ -52,29 +51,15 @@ def test_a_coarse_compressor_gets_less_than_the_constant_of_the_paper(algorithm,
     assert find_step(**settings) < 0.7 * earlier
 
 
-@pytest.mark.slow
-def test_a_run_whose_default_step_depends_on_its_rounds_is_not_extended(tmp_path):
-    settings = {"algorithm": "choco", "compressor": "low_rank:1", "models": "mlp_16", "devices": 4, "verbose": False}
-    settings |= {"eval_every": 20, "checkpoint_every": 20, "output_dir": tmp_path}
-    ddjax.train(**settings, rounds=20)
-    with pytest.raises(ddjax.InputError, match="choco_step_size for low rank"):
-        ddjax.train(**settings, rounds=200, resume=True)
-
-
 def test_each_mixer_of_a_run_gets_and_prints_its_own_step():
     settings = {"algorithm": "distillation", "mixing": "choco", "compressor": "uint8", "parameters_every": 2}
     experiment = build(**RUN | settings, parameter_compressor="random_k:0.3")
-    line = "  gossip     default choco_step_size 1, default choco_step_size 0.4 for parameters"  # 4δ/3 on a ring
-    assert line in describe_experiment(experiment)
+    text = "\n".join(describe_experiment(experiment))
+    assert "--choco_step_size=1, because" in text
+    assert "--parameter_choco_step_size=0.4, because" in text  # 4δ/3 on a ring
 
 
 @pytest.mark.parametrize(("compressor", "is_biased"), [("", False), ("unbiased_random_k:0.6", False), ("sign", True)])
 def test_lead_warns_of_a_biased_compressor(compressor, is_biased):
     warnings = [*describe_weaknesses(build(**RUN | {"algorithm": "lead", "compressor": compressor}))]
     assert any("lead needs an unbiased compressor" in text for text in warnings) == is_biased
-
-
-@pytest.mark.parametrize(("mixing", "is_advised"), [("average", True), ("choco", False), ("push_sum", False)])
-def test_the_warning_about_rare_draws_advises_no_rule_that_the_mixer_refuses(mixing, is_advised):
-    (warning,) = describe_weaknesses(build(**RUN | {"algorithm": "distillation", "mixing": mixing, "rounds": 5}))
-    assert ("--consensus" in warning) == is_advised

@@ -1,7 +1,6 @@
 """The defaults that suit an algorithm: what a run chooses, says and records, and what it leaves alone."""
 
 import dataclasses
-import json
 from unittest import mock
 
 import numpy as np
@@ -39,9 +38,7 @@ def draw_classes(classes, rows=2000):
         ({"algorithm": "dsgd", "compressor": "sign", "message_loss": 0.1}, "mixing", "average"),
         ({"algorithm": "dsgd", "models": "embedding_bag"}, "optimizer", "adam"),
         ({"algorithm": "dsgd", "models": "embedding_bag", "learning_rate": 0.5}, "optimizer", "adam"),
-        ({"reference_size": 400, "rounds": 100}, "reference_batch_size", 64),
-        ({"reference_size": 1000, "rounds": 100}, "reference_batch_size", 256),
-        ({"reference_size": 1000, "rounds": 100, "reference_batch_size": 64}, "reference_batch_size", 64),
+        ({"draws_per_example": 0}, "draws_per_example", 0),
     ],
 )
 def test_only_a_setting_that_was_not_given_gets_the_preferred_value(keywords, name, expected):
@@ -49,16 +46,20 @@ def test_only_a_setting_that_was_not_given_gets_the_preferred_value(keywords, na
 
 
 def test_the_default_run_has_the_plain_defaults():
-    assert decide_record() == Record(polyak_limit=1.0)
+    assert decide_record() == Record(polyak_limit=1.0, draws_per_example=16)
 
 
-@pytest.mark.parametrize(("classes", "weight", "temperature"), [(10, 10, 0.1), (30, 90, 0.05), (100, 1000, 0.03)])
-def test_the_weight_and_the_sharpening_follow_the_number_of_classes(classes, weight, temperature):
+@pytest.mark.parametrize(
+    ("classes", "divergence", "weight", "temperature"),
+    [(10, "squared_euclidean", 10, 0.1), (11, "kl", 1, 0.09), (100, "kl", 1, 0.03)],
+)
+def test_the_loss_and_the_sharpening_follow_the_number_of_classes(classes, divergence, weight, temperature):
     data = draw_classes(classes)
-    assert decide_record(dataset=data).distillation_weight == weight
-    assert decide_record(dataset=data, rounds=1500).distillation_weight == max(weight / 2, 10)
-    assert decide_record(dataset=data, rounds=1500, models="linear").distillation_weight == weight
-    assert decide_record(dataset=data, divergence="kl").distillation_weight == 10
+    record = decide_record(dataset=data)
+    assert (record.divergence, record.distillation_weight, record.polyak_limit) == (divergence, weight, 1)
+    assert decide_record(dataset=data, divergence=divergence).distillation_weight == weight
+    assert decide_record(dataset=data, models="linear").distillation_weight == 10
+    assert decide_record(dataset=data, divergence="squared_euclidean").distillation_weight == 10
     assert decide_record(dataset=data, algorithm="ds_fl").sharpening_temperature == temperature
 
 
@@ -76,18 +77,14 @@ def test_planning_reads_a_file_once_for_all_numbers_of_devices(tmp_path):
     assert (len(runs), reading.call_count) == (6, 1)
 
 
-def test_a_run_reads_its_data_once_and_keeps_its_batch_when_it_is_extended(tmp_path, monkeypatch, capsys):
+def test_a_run_reads_its_data_once(tmp_path, monkeypatch):
     x, y = draw_classes(3, 4000)
     np.savez(tmp_path / "data.npz", x=x, y=y)
     reads = []
     read = sharing.read_dataset
     monkeypatch.setattr(sharing, "read_dataset", lambda *arguments: reads.append(1) or read(*arguments))
-    options = SMALL | {"dataset": tmp_path / "data.npz", "output_dir": tmp_path / "run", "checkpoint_every": 100}
-    ddjax.train(**options | {"verbose": True}, rounds=100, eval_every=100)
+    ddjax.train(**SMALL, dataset=tmp_path / "data.npz", rounds=1)
     assert len(reads) == 1
-    assert "reference_batch_size=128, because" in capsys.readouterr().out.replace("--", "")
-    ddjax.train(**options, rounds=400, eval_every=100, resume=True)
-    assert json.loads((tmp_path / "run/config.json").read_text("utf-8"))["flags"]["reference_batch_size"] == 128
 
 
 @pytest.mark.parametrize(("algorithm", "examples"), [("fedavg", 300), ("distillation", 225)])
@@ -110,7 +107,7 @@ def test_a_table_names_the_rule_the_mixer_and_the_steps_that_ran(tmp_path):
     grids = [
         {"algorithm": "distillation", "consensus": "neighbors"},
         {"algorithm": "dsgd", "compressor": "sign"},
-        {"algorithm": "fedprox"},
+        {"algorithm": "fedprox", "local_steps": 5},
     ]
     ddjax.sweep(**SMALL, grid=grids, rounds=2, output_dir=tmp_path / "sweep")
     table = ddjax.report(tmp_path / "sweep").table()

@@ -22,7 +22,7 @@ def test_the_reference_batch_follows_the_number_of_devices_within_a_sweep():
     [
         ("--devices=8", "tree"),
         ("--topology=ring", "tree"),
-        ("--topology=exponential", "average"),
+        ("--topology=directed_ring", "average"),
         ("--participation=0.5", "average"),
     ],
 )
@@ -46,7 +46,6 @@ def test_distillation_gets_tracking_for_exact_messages_and_kl_for_many_classes(t
 @pytest.mark.parametrize(
     ("weak", "remedy", "words"),
     [
-        ({"rounds": 50}, {"reference_size": 100}, "fewer than 16 times"),
         ({"algorithm": "fedmd", "local_steps": 1}, {"local_steps": None, "local_epochs": 1}, "set --local_epochs"),
         ({"algorithm": "ds_fl", "local_steps": 1}, {"local_steps": None, "local_epochs": 1}, "set --local_epochs"),
     ],

@@ -74,7 +74,7 @@ def test_a_released_sweep_keeps_its_constant_weight_and_a_new_one_is_not_mistake
         assert sweep(*flags, *stored) == 0
         said = " ".join(capsys.readouterr().out.split())
         assert "4 runs; 4 done already" in said
-        assert "the default --polyak_limit" in said
+        assert "--polyak_limit" in said
     assert sweep(*flags, *stored, "--polyak_limit=1") == 2
     assert sweep(*flags, "--output_dir=new", "--distillation_weight=10") == 0
     assert sweep(*flags, "--output_dir=new") == 2

@@ -55,6 +55,7 @@ REFUSED = {
     "1420d709/booleans": "bytes instead of",
     "535a9e15/asynchronous": "took no simulated time",
     "de43cb1/exchange": "took no simulated time",
+    "e8ba0ebf/lg_fedavg": "started from different weights",
     "e8ba0ebf/fedproto": "an index of four bytes",
     "e8ba0ebf/fedtgp": "an index of four bytes",
 }
