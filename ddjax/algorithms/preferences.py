@@ -7,7 +7,10 @@ from ddjax.models.linear import LINEAR_MODELS
 from ddjax.registry import partition_spec
 
 ONE_EPOCH = Preference(1, "with one local step, distillation erases what the labels have taught")
-GROWING_WINDOW = Preference(16, "stored targets lag if their examples are rarely drawn; 0 gives the paper's draws")
+GROWING_WINDOW = Preference(
+    lambda settings, data: 16 if data.classes else 48,
+    "stored targets lag if their examples are rarely drawn; 0 gives the paper's draws",
+)
 
 
 def _choose_weight(settings: Any, data: DataSize) -> float | None:

@@ -874,7 +874,7 @@ class Settings:
         0,
         "D: round t draws its b reference examples from the first b t / D of the reference set, so that each example "
         "is drawn about D times early in the run. With 0, every round draws from the whole set, as in the paper.",
-        default_text="16 if devices store their targets, and otherwise 0",
+        default_text="16, or 48 in a regression, if devices store their targets; otherwise 0",
         minimum=0,
         takes_sparse=True,
     )

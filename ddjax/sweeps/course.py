@@ -178,6 +178,13 @@ class _Planner:
             return True
         return Store(stored.folder, first_runs, mirror, plan=stored).inventory.has_plan()
 
+    def is_stored(self, request: GivenSettings) -> bool:
+        """Return whether the folder of a request lists as many configurations as the request has."""
+        settings, first_runs = self._locate(request)
+        folder = _find_first_folder(settings, self._plan(request)[0])
+        stored = (self.plans.get(folder) or read_plan(folder)).runs.values()
+        return len({repr(values | {"seed": 0}) for values in stored}) >= len(_keep_first_seeds(first_runs))
+
     def plan_runs(self, request: GivenSettings, reporter: Reporter) -> tuple[SweepSettings, list[SweepRun]]:
         """Return the settings of the sweep and its runs."""
         runs, warnings = self._plan(request)
@@ -200,7 +207,7 @@ def plan_or_continue(
     planner = _Planner(command_line.take(SweepSettings))
     contents = [stored.content for stored in planner.plans.values() if stored.content]
     continues = functools.partial(planner.continues, mirror=context.mirror)
-    command_line = restore_presets(command_line, contents, continues, context.reporter.say)
+    command_line = restore_presets(command_line, contents, continues, context.reporter.say, planner.is_stored)
     settings, runs = planner.plan_runs(command_line, context.reporter)
     return command_line, settings, runs, context._replace(plans=planner.plans)
 

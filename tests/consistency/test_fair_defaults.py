@@ -121,6 +121,7 @@ def test_the_window_grows_until_the_draws_are_those_of_the_paper():
     np.testing.assert_array_equal(draw(200, 16), draw(200, 0))
     defaults = [decide_record(consensus=rule).draws_per_example for rule in ("gradient", "tracking", "fresh_tracking")]
     assert defaults == [16, 16, 0]
+    assert decide_record(dataset="synthetic_regression").draws_per_example == 48
 
 
 @pytest.mark.parametrize("draws", [0, 1, 4])

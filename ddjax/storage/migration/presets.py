@@ -21,6 +21,7 @@ def restore_presets(
     plans: Sequence[Mapping[str, Any]],
     continues: Callable[[GivenSettings], bool],
     say: Callable[[str], None],
+    is_stored: Callable[[GivenSettings], bool] = lambda request: True,
 ) -> GivenSettings:
     """Return the request with the presets of the stored sweep that it continues, or else unchanged.
 
@@ -29,16 +30,17 @@ def restore_presets(
       plans: the stored plans of the sweeps that it may continue.
       continues: function that plans the runs of a request, and returns whether they continue a stored sweep.
       say: function that is told which presets differ from those of this version.
+      is_stored: function that returns whether a stored sweep already lists all runs of a request.
     """
-
     current = request.presets
     if current is None or not request.reread:
         return request
     candidates = [plan["presets"] for plan in plans if "presets" in plan]
-    if plans:
-        with contextlib.suppress(InputError):  # it is reported when the runs are planned for good
-            continues(request)  # which adds the recommended values to `current`
-    if any("presets" not in plan for plan in plans):
+    needs_earlier = any("presets" not in plan for plan in plans)
+    with contextlib.suppress(InputError):  # it is reported when the runs are planned for good
+        if plans and continues(request) and is_stored(request):  # this adds the recommended values to `current`
+            needs_earlier = False
+    if needs_earlier:
         candidates += _list_earlier_presets()
     for presets in {json.dumps(presets): presets for presets in candidates}.values():
         if changed := [name for name in current if presets.get(name, current[name]) != current[name]]:

@@ -61,7 +61,7 @@ def test_a_released_sweep_keeps_its_recommended_values(tmp_path, monkeypatch, ca
         assert sweep(*flags) == 0
         said = capsys.readouterr().out
         assert "2 runs; 2 done already" in said
-        assert ("earlier values of --recommended for augmented_distillation" in said) == (commit == "9ea86058")
+        assert ("keep the values of --distillation_weight" in said) == (commit == "9ea86058")
     assert sweep(*flags, "--rounds=21") == 2
 
 
