@@ -36,6 +36,7 @@ from ddjax.data.tabular.encoding import (
     refuse_target_leaks,
 )
 from ddjax.data.tabular.leaks import find_target_leaks, numbers_the_rows
+from ddjax.data.tabular.private_columns import refuse_guessed_regression, refuse_guesses, share_decimal_sign
 from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows, join_texts, plan_joined_texts
 from ddjax.data.tabular.roles import Roles, assign_roles, explain_identifiers
 from ddjax.data.tabular.table import Table, concatenate_tables
@@ -180,17 +181,30 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         test_owner = owner[rows:]
     inputs = [] if roles.input else [name for name in roles.remaining if table.kind(name) == "values"]
     refuse_missing_files(table, inputs)
-    parsed = parse_columns(table, inputs if options.unlabeled else [target, *inputs], target)
-    numbering = [name for name in inputs if name not in roles.verbatim and numbers_the_rows(parsed[name], rows)]
-    if len(numbering) < len(inputs) and not options.unlabeled:
-        roles = roles._replace(ignored=roles.ignored | {name: explain_identifiers(name) for name in numbering})
-        inputs = [name for name in inputs if name not in numbering]
-        parsed = {name: column for name, column in parsed.items() if name not in numbering}
+    parsed = parse_columns(table, inputs if options.unlabeled else [target, *inputs], target, roles.verbatim)
+    useless = {
+        name: explain_identifiers(name)
+        for name in inputs
+        if name not in roles.verbatim and numbers_the_rows(parsed[name], rows)
+    }
+    if not options.is_private:
+        useless |= {name: "it has no value" for name in inputs if parsed[name].missing.all()}
+    if len(useless) < len(inputs) and not options.unlabeled:
+        roles = roles._replace(ignored=roles.ignored | useless)
+        inputs = [name for name in inputs if name not in useless]
+        parsed = {name: column for name, column in parsed.items() if name not in useless}
     has_classes = options.task == "classification" or target in table.classes
-    verbatim = {*roles.verbatim}
+    verbatim = {
+        *roles.verbatim,
+        *(name for name in parsed if parsed[name].kind == "texts" and table.declares_categories(name)),
+    }
     if has_classes and target in parsed and parsed[target].kind != "texts":
         verbatim.add(target)
-    parsed, cleaning_notes = clean_columns(parsed, verbatim)
+    written = parsed
+    parsed, cleaning_notes = clean_columns(written, verbatim)
+    if options.is_private and not options.unlabeled:
+        refuse_guesses(table, written, parsed, roles)
+        parsed = share_decimal_sign(table, parsed)
     notes += tuple(cleaning_notes)
     y = np.zeros(table.rows, np.int32)
     outputs = 1
@@ -205,13 +219,15 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
         )
         classes = _name_classes(path, classes, table.classes.get(target, ()))
         notes += target_notes
+        if options.is_private and not (classes or task):
+            refuse_guessed_regression(path, y)
         if not classes:
             notes += (*filter(None, [parsed[target].note]),)
         leaks = find_target_leaks({name: parsed[name] for name in inputs}, parsed[target], y if classes else None)
     positions = None
     if not (len(test) or options.unlabeled):
         features = [np.array(texts, object)] if roles.input else [parsed[name].values for name in inputs]
-        originals = find_copies(features, y) if features else None
+        originals = find_copies(features, y, options.ignores_copies) if features and options.needs_test_set else None
         train, test, split_notes, positions = draw_test_rows(rows, path, options, owner, originals)
         notes += split_notes
     # `public.fit_table` later keeps the categories of the public rows, which may be the test rows.
@@ -294,7 +310,7 @@ def _from_examples(path: str, train: Examples, test: Any, options: ReadOptions, 
     if test is None:
         owner = train.owner if train.owner is not None and train.owner.shape == (rows,) else None
         _check_examples(path, train, None, options, keeps_inputs)
-        originals = find_copies([train.x], train.y) if options.needs_test_set else None
+        originals = find_copies([train.x], train.y, options.ignores_copies) if options.needs_test_set else None
         training_rows, test_rows, split_notes, positions = draw_test_rows(rows, path, options, owner, originals)
         test = train.select(test_rows)
         train = train.select(training_rows)

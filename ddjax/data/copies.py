@@ -7,12 +7,14 @@ from typing import Any
 import numpy as np
 
 from ddjax.data.rows import iterate_blocks
+from ddjax.errors import InputError
 
 # Equal inputs are natural, and no copies, if one of these limits is passed.
 _FEWEST_COPIES, _FEWEST_SHARE = 10, 0.01  # fewer than both are a coincidence, like the two equal flowers of Iris
 _FEWEST_POSSIBLE = 10  # combinations of the columns' values per example
-_MOST_CONFLICTS = 0.05  # share of the repeated inputs that have another target
+_WRONG_LABELS = 0.05  # share of copies with another target that is always plausible
 _LARGEST_GROUP = 0.05  # share of the examples that have one input; this concerns only that input
+PRIVACY = "differential privacy"
 _MIX = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -37,7 +39,7 @@ def _hash_block(block: np.ndarray) -> np.ndarray:
     return np.einsum("ij,j->i", words, factors)
 
 
-def find_copies(inputs: Sequence[Any], targets: np.ndarray | None = None) -> np.ndarray | None:
+def find_copies(inputs: Sequence[Any], targets: np.ndarray | None = None, ignored_by: str = "") -> np.ndarray | None:
     """Return the first row `[M]` that has the same inputs as each row.
 
     The result is `None` if no example is repeated, or if equal inputs are natural, as in a survey with few answers.
@@ -45,6 +47,11 @@ def find_copies(inputs: Sequence[Any], targets: np.ndarray | None = None) -> np.
     Args:
       inputs: an array `[M, …]`, or the columns `[M]` of a table.
       targets: the targets `[M, …]`, if they are known.
+      ignored_by: name of a feature whose draws must not depend on the examples, such as `PRIVACY`. The result is then
+        always `None`.
+
+    Raises:
+      InputError: `ignored_by` is given, and copies are frequent.
     """
     hashes = hash_rows(*inputs)
     if np.diff(np.sort(hashes)).all():
@@ -56,10 +63,24 @@ def find_copies(inputs: Sequence[Any], targets: np.ndarray | None = None) -> np.
     if len(repeats) < min(_FEWEST_COPIES, _FEWEST_SHARE * len(rows)) or has_few_possible_inputs(inputs):
         return None
     if targets is not None:
-        conflicts = hash_rows(targets[repeats]) != hash_rows(targets[originals[repeats]])
-        if conflicts.mean() > _MOST_CONFLICTS:
+        labels = hash_rows(targets)
+        shares = np.unique(labels, return_counts=True)[1] / len(labels)
+        by_chance = 1 - np.square(shares).sum()
+        if np.mean(labels[repeats] != labels[originals[repeats]]) > max(_WRONG_LABELS, by_chance / 2):
             return None
-    return originals
+    if not ignored_by:
+        return originals
+    if are_frequent(len(repeats), len(rows)):
+        raise InputError(
+            f"{len(repeats):,} of the {len(rows):,} examples are copies of others, but {ignored_by} needs distinct "
+            "examples; remove the copies"
+        )
+    return None
+
+
+def are_frequent(copies: int, examples: int) -> bool:
+    """Return whether so many of the examples have a copy that this is no coincidence."""
+    return copies >= _FEWEST_SHARE * examples
 
 
 def has_few_possible_inputs(inputs: Sequence[Any]) -> bool:
@@ -94,3 +115,14 @@ def gather_copies(order: np.ndarray, originals: np.ndarray | None, size: int) ->
     if free == size:
         return order, size
     return order[np.argsort(~is_chosen[originals[order]], kind="stable")], size - free
+
+
+def have_copy_among(rows: np.ndarray, candidates: np.ndarray, originals: np.ndarray) -> np.ndarray:
+    """Return whether each of the `rows` has the same inputs as one of the `candidates`."""
+    return np.isin(originals[rows], originals[candidates])
+
+
+def put_copies_together(order: np.ndarray, originals: np.ndarray) -> np.ndarray:
+    """Move each row of a random `order` behind its first copy, so that a prefix has all or none of most examples."""
+    _, firsts, groups = np.unique(originals[order], return_index=True, return_inverse=True)
+    return order[np.argsort(firsts[groups], kind="stable")]

@@ -7,14 +7,24 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.data.dataset import Dataset
-from ddjax.data.texts import Texts, clean_text, decode_utf8, fold_spellings, is_switch, read_numbers, unify_spellings
+from ddjax.data.texts import (
+    Texts,
+    are_codes,
+    clean_text,
+    decode_utf8,
+    is_switch,
+    match_spellings,
+    read_numbers,
+    unify_spellings,
+)
 from ddjax.errors import InputError, unknown_name_error
 
 TASKS = ("classification", "regression")
 NEXT_TOKEN = "next_token"  # the third task, only for texts
-# If no task is set, floating-point numbers that look like labels are classes only if they have at most _MOST different
-# values, and each value occurs at least _OFTEN times on average.
-_MOST, _OFTEN = 20, 5
+# If no task is set, floating-point numbers that look like labels are classes only if they have at most MOST_LABELS
+# different values, and each value occurs at least _OFTEN times on average.
+MOST_LABELS, _OFTEN = 20, 5
+_BESIDE_GAP = 20  # examples; a count or a measurement skips a number only where its values are rare
 _UNSEEN_SHARE = 0.4  # largest share of the test set that may belong to classes without training examples
 
 
@@ -46,11 +56,9 @@ def read_targets(
 
     If no task is set, the targets are taken as classes if they are texts, Boolean values, integers or one-hot rows.
     Floating-point targets are classes only if they are whole numbers and each value occurs at least five times on
-    average. In addition, these targets must either take exactly two values, or cover a range 0 to K − 1 or 1 to K with
-    K at most 20. All other floating-point targets are regression targets. (By contrast, scikit-learn's `type_of_target`
-    treats all whole numbers as classes.) A message in the result's `notes` tells the user if one-hot rows or
-    floating-point numbers are treated as classes by these rules. Classes are numbered in sorted order, so the labels in
-    the data may start at any number and have gaps.
+    average. In addition, these targets must take two values, or number at most 20 classes from −1, 0 or 1, or skip a
+    number between frequent ones. All other floating-point targets are regression targets. A note tells the user if
+    one-hot rows or floating-point numbers are read as classes. Classes are numbered in sorted order.
 
     Args:
       train: training targets `[M]`, `[M, 1]` or `[M, K]`: texts, Boolean values, integers or floating-point numbers.
@@ -66,7 +74,7 @@ def read_targets(
     check_task(task)
     same = test is train  # as for a table that is divided later
     train = _clean_targets(train, names[0])
-    test = train if same else _clean_targets(test, names[1])
+    test = train if same else _clean_targets(test, names[1], keeps_texts=train.dtype.kind == "U")
     numeric = train.dtype.kind in "iuf"
     if numeric and test.dtype.kind == "U":
         raise InputError(f"{names[1]} holds {str(test.flat[0])!r}, but {names[0]} holds numbers")
@@ -104,7 +112,9 @@ def read_targets(
             if not (train.ndim == 1 and integral and _look_like_labels(train)):
                 values = np.unique(train)
                 count = len(values)
-                if train.ndim == 1 and integral and (count <= _MOST or len(train) >= _OFTEN * count):
+                if train.ndim == 1 and integral and count <= MOST_LABELS:
+                    _refuse_unknown_marks(train, names[0])
+                if train.ndim == 1 and integral and (count <= MOST_LABELS or len(train) >= _OFTEN * count):
                     notes.append(
                         f"the target has {count} different whole numbers, which are predicted as numbers; if they are "
                         "classes, use --task=classification"
@@ -126,10 +136,8 @@ def spell_like(y: np.ndarray, classes: Sequence[str]) -> np.ndarray:
     if y.dtype.kind != "U":
         return y
     texts = _encode_texts(y)
-    keys = fold_spellings([*classes, *map(clean_text, texts.distinct)])
-    by_key = dict(zip(keys, classes, strict=False))
-    pairs = zip(texts.distinct, keys[len(classes) :], strict=True)
-    spelled = [text if text in classes else by_key.get(key, text) for text, key in pairs]
+    places = match_spellings([*map(clean_text, texts.distinct)], classes)
+    spelled = [text if place < 0 else classes[place] for text, place in zip(texts.distinct, places, strict=True)]
     return np.array(spelled, str)[texts.codes].reshape(y.shape)
 
 
@@ -160,16 +168,19 @@ def _is_out_of_place(sign: int, values: np.ndarray, share: float) -> bool:
     return not (is_scale or sign == int(labels[-1]) + 1)
 
 
-def _clean_targets(y: np.ndarray, name: str) -> np.ndarray:
+def _clean_targets(y: np.ndarray, name: str, keeps_texts: bool = False) -> np.ndarray:
     """Clean up raw targets: reshape `[M, 1]` to `[M]`, normalize strings, and parse them if all of them are numbers."""
     if y.ndim == 2 and y.shape[1] == 1:
         y = y[:, 0]
     y = decode_utf8(y, name)
     if y.dtype.kind not in "UT":
         return y
-    written, codes = _encode_texts(y)
-    texts = [*map(clean_text, written)]
-    codes = codes.reshape(y.shape)
+    written = _encode_texts(y)
+    cleaned = written.merge([*map(clean_text, written.distinct)])
+    texts = cleaned.distinct
+    codes = cleaned.codes.reshape(y.shape)
+    if keeps_texts or are_codes(cleaned):
+        return np.array(texts, str)[codes]
     numbers = read_numbers(texts)
     if not (numbers.strange | numbers.missing).any():
         try:
@@ -192,9 +203,14 @@ def one_hot(y: np.ndarray) -> bool:
 
 def _look_like_labels(y: np.ndarray) -> bool:
     """Return whether integer-valued floating-point targets look like class labels."""
-    values = np.unique(y)
-    consecutive = values[0] in (0, 1) and (np.diff(values) == 1).all()
-    return bool(2 <= len(values) <= _MOST and len(y) >= _OFTEN * len(values) and (consecutive or len(values) == 2))
+    values, counts = np.unique(y, return_counts=True)
+    if not 2 <= len(values) <= MOST_LABELS or len(y) < _OFTEN * len(values):
+        return False
+    is_gap = np.diff(values) > 1
+    if is_gap.any() and len(values) > 2:
+        beside_gaps = (counts[1:] + counts[:-1])[is_gap]
+        return bool(2 * len(values) > np.ptp(values) + 1 and beside_gaps.max() >= _BESIDE_GAP)
+    return len(values) == 2 or values[0] in (-1, 0, 1)
 
 
 def _regression_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], notes: list[str]) -> Targets:

@@ -10,7 +10,7 @@ import numpy as np
 
 from ddjax.backend.placement import as_flat_examples
 from ddjax.data import references
-from ddjax.data.copies import find_copies, gather_copies
+from ddjax.data.copies import PRIVACY, find_copies, gather_copies, have_copy_among, put_copies_together
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset
 from ddjax.data.load import load_dataset
 from ddjax.data.metadata import Metadata, Rows, collect_notes, describe_owners, describe_problem
@@ -22,7 +22,12 @@ from ddjax.data.partitioning.clients import (
     keeps_owners_apart,
     spare_last_examples,
 )
-from ddjax.data.partitioning.holdings import count_new_devices, index_partition, partition_examples
+from ddjax.data.partitioning.holdings import (
+    count_new_devices,
+    index_partition,
+    partition_examples,
+    remove_seen_examples,
+)
 from ddjax.data.partitioning.index_files import put_unlisted_first, select_listed
 from ddjax.data.partitioning.local_tests import hold_out_local_tests
 from ddjax.data.partitioning.options import SplitOptions
@@ -35,7 +40,7 @@ from ddjax.data.preprocessing.pixels import is_worth_keeping_bytes, keep_bytes
 from ddjax.data.preprocessing.scaling import Scaling, check_inherited_scaling, input_scaling, scaled_targets
 from ddjax.data.preprocessing.tokens import ids_reader
 from ddjax.data.preprocessing.transform import Preprocessing
-from ddjax.data.preprocessing.typical import describe_typical
+from ddjax.data.preprocessing.typical import describe_typical, refuse_other_scale
 from ddjax.data.public import PublicRows, check_shapes, fit_table, select_basis, select_public
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
@@ -240,6 +245,9 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     order, unlisted, clients = _shuffle_examples(dataset, options, holders, indices_in_file, rng)
     if path:  # the file counts the rows that the data have before the validation examples are removed
         original_rows = np.sort(order[options.validation_examples :])
+    if options.privacy and options.reference_dataset is not None:
+        dataset, source = fit_table(dataset, options.reference_dataset)
+        options = options._replace(reference_dataset=source)
     if options.reference_dataset is not None and not keeps_all:
         held_out = dataset.x_test, dataset.x_train[order[: max(0, options.validation_examples)]]
         cleaned, source_notes = references.remove_test_inputs(options.reference_dataset, dataset, held_out)
@@ -248,9 +256,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples
     _check_privacy(options, dataset, spare)
-    if options.privacy and options.reference_dataset is not None:
-        dataset, source = fit_table(dataset, options.reference_dataset)
-        options = options._replace(reference_dataset=source)
+    splits_again = options.private_test or options.new_devices or not (options.external or keeps_all)
+    originals = _find_copies(dataset, options) if splits_again else None
     options = _with_reference_size(options, dataset, len(order), spare)
     _check_split_options(options, dataset, len(order), min(tests, len(dataset.x_test)))
     _check_given_data(options, dataset)
@@ -266,7 +273,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         private = order
         unlabeled = references.draw_external_reference(dataset, options.reference_dataset, options.reference_size, rng)
     else:
-        order, reference_rows, private = _draw_reference_rows(dataset, options, order, clients, rng)
+        apart = None if path or keeps_all else originals  # a file, or a study, fixes the examples of the devices
+        order, reference_rows, private = _draw_reference_rows(dataset, options, order, clients, apart, rng)
     if len(clients):
         check_owners_remain(dataset, clients, private)
     # Draw `sample` in either case, so that the devices hold the same examples whether or not the test set is used.
@@ -307,9 +315,10 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
                 basis, options.reference_dataset, options.reference_size, reference_rng
             )
     reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
-    originals = find_copies([dataset.x_train], dataset.y_train) if options.private_test and not options.audit else None
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit, originals)
     private, indices, sizes = index_partition(parts)
+    if originals is not None:
+        new_rows, new_holders = remove_seen_examples(new_rows, new_holders, private, originals)
     typical = _select_typical_inputs(dataset, reference_inputs[:0] if options.external else reference_inputs, private)
     if public is not None:
         typical = _select_typical_inputs(public, reference_inputs, np.arange(len(public.x_train)))
@@ -371,6 +380,10 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         elif public is not None:
             metadata["typical"] = describe_typical(public.x_train[:999], x_scaling, has_names)
     copied = None if options.reference_dataset is None else unlabeled
+    if x_scaling and sampled is not None:
+        refuse_other_scale(sampled, dataset.x_test[test[:999]], "the test set")
+        if copied is not None:
+            refuse_other_scale(sampled, copied[:999], "the --reference_dataset")
     notes = [*collect_notes(dataset, problem, rows, x_scaling, sampled, copied)]
     notes += (*file_notes, *lost_notes)
     if copied is not None:
@@ -398,12 +411,20 @@ def _check_privacy(options: SplitOptions, dataset: Dataset, unlisted: int) -> No
     remedy = "give public examples as --reference_dataset"
     if options.reference_source == "noise":
         raise InputError(f"a reference set of noise copies statistics that differential privacy protects; {remedy}")
+    if options.reference_dataset is not None:
+        references.refuse_private_inputs(options.reference_dataset, dataset)
     are_owned = dataset.owners or options.evaluate_on == "training"
     takes_listed = index_file(options.partition) and options.reference_size > unlisted
     if not options.external and (are_owned or takes_listed):
         raise NoReferenceError(
             f"the reference set is public, so with differential privacy it cannot take the devices' examples; {remedy}"
         )
+
+
+def _find_copies(dataset: Dataset, options: SplitOptions) -> np.ndarray | None:
+    """Return the result of `find_copies` that all draws from the training examples obey."""
+    ignored_by = PRIVACY if options.privacy else "--audit" if options.audit else ""
+    return find_copies([dataset.x_train], dataset.y_train, ignored_by)
 
 
 def _number_protected_units(examples: int, parts: Sequence[np.ndarray], privacy: str) -> np.ndarray:
@@ -427,7 +448,7 @@ def _shuffle_examples(
     """
     order = rng.permutation(len(dataset.x_train))
     if 0 < options.validation_examples < len(order):
-        order, _ = gather_copies(order, find_copies([dataset.x_train], dataset.y_train), options.validation_examples)
+        order, _ = gather_copies(order, _find_copies(dataset, options), options.validation_examples)
     no_clients = np.zeros(0, int)
     if index_file(options.partition):
         order, unlisted = put_unlisted_first(order, indices_in_file)
@@ -441,13 +462,23 @@ def _shuffle_examples(
 
 
 def _draw_reference_rows(
-    dataset: Dataset, options: SplitOptions, order: np.ndarray, clients: np.ndarray, rng: np.random.Generator
+    dataset: Dataset,
+    options: SplitOptions,
+    order: np.ndarray,
+    clients: np.ndarray,
+    originals: np.ndarray | None,
+    rng: np.random.Generator,
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Draw the reference set from the training data, and spare one example of each of the `clients`.
+
+    With `originals`, a result of `find_copies`, no device gets a copy of a reference example.
 
     Returns:
       The new order of the training examples, the rows of the reference set, and the rows that are left for the devices.
     """
+    shuffled = order
+    if originals is not None:
+        order = put_copies_together(order, originals)
     if len(clients):
         draws_by_class = options.reference_classes or options.reference_alpha
         reach = len(order) if draws_by_class else options.reference_size  # a draw by class can reach any place
@@ -457,6 +488,12 @@ def _draw_reference_rows(
     )
     if options.evaluate_on == "training":  # the devices keep the reference examples, too
         private = order
+    if originals is not None:
+        is_private = ~have_copy_among(private, reference_rows, originals)
+        if len(clients):  # an owner who has only such copies keeps them
+            owner = np.asarray(dataset.owner)[private]
+            is_private |= ~np.isin(owner, owner[is_private])
+        private = shuffled[np.isin(shuffled, private[is_private])]
     return order, reference_rows, private
 
 

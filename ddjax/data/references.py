@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 import jax
 import numpy as np
 
-from ddjax.data.copies import has_few_possible_inputs, hash_rows
+from ddjax.data.copies import are_frequent, has_few_possible_inputs, hash_rows
 from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.validation import remove_examples
 from ddjax.data.preprocessing.missing import fill_missing
@@ -109,18 +109,12 @@ def _convert_inputs(inputs: np.ndarray, rows: np.ndarray | slice, source: Datase
     return inputs
 
 
-def remove_test_inputs(
-    source: Dataset, dataset: Dataset, held_out: Sequence[np.ndarray]
-) -> tuple[Dataset, tuple[str, ...]]:
-    """Remove from the `source` of a reference set the inputs that are `held_out` of a dataset; also return a note.
-
-    Raises:
-      InputError: no input remains.
-    """
+def _find_common_inputs(source: Dataset, dataset: Dataset, parts: Sequence[np.ndarray]) -> np.ndarray:
+    """Return the rows of `source` whose inputs occur in these `parts` of a dataset, unless that is natural."""
     x = dataset.x_train
     is_alike = source.x_train.shape[1:] == x.shape[1:] or (source.tokens and dataset.tokens)
     if not is_alike or source.x_train.dtype.kind != x.dtype.kind:
-        return source, ()
+        return np.zeros(0, int)
 
     def convert_blocks() -> Iterator[np.ndarray]:
         start = 0
@@ -129,13 +123,35 @@ def remove_test_inputs(
             start += len(block)
 
     inputs = Streamed((len(source.x_train), *x.shape[1:]), x.dtype, convert_blocks)
-    rows = np.flatnonzero(np.isin(hash_rows(inputs), np.concatenate([*map(hash_rows, held_out)])))
-    if not len(rows) or has_few_possible_inputs([x]):
+    rows = np.flatnonzero(np.isin(hash_rows(inputs), np.concatenate([*map(hash_rows, parts)])))
+    return rows[:0] if len(rows) and has_few_possible_inputs([x]) else rows
+
+
+def remove_test_inputs(
+    source: Dataset, dataset: Dataset, held_out: Sequence[np.ndarray]
+) -> tuple[Dataset, tuple[str, ...]]:
+    """Remove from the `source` of a reference set the inputs that are `held_out` of a dataset; also return a note.
+
+    Raises:
+      InputError: no input remains.
+    """
+    rows = _find_common_inputs(source, dataset, held_out)
+    if not len(rows):
         return source, ()
-    if len(rows) == len(inputs):
+    if len(rows) == len(source.x_train):
         raise InputError("the --reference_dataset consists of test or validation inputs; give other examples")
     note = f"the reference set leaves out {len(rows):,} examples of its source, which are test or validation inputs"
     return remove_examples(source, rows)[0], (note,)
+
+
+def refuse_private_inputs(source: Dataset, dataset: Dataset) -> None:
+    """Raise `InputError` if the `source` of a reference set has training inputs; removing them would reveal them."""
+    count = len(_find_common_inputs(source, dataset, [dataset.x_train]))
+    if are_frequent(count, min(len(source.x_train), len(dataset.x_train))):
+        raise InputError(
+            f"{count:,} examples of the --reference_dataset are private ones, which differential privacy protects; "
+            "give only public examples"
+        )
 
 
 def known_by_device(devices: int, size: int, share: float, rng: np.random.Generator) -> jax.Array | None:

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from ddjax.data.copies import PRIVACY
 from ddjax.data.examples import Splits
 from ddjax.errors import InputError
 from ddjax.registry import Choice, Entry, Registry
@@ -91,6 +92,11 @@ class ReadOptions(NamedTuple):
     is_private: bool = False
     keep_columns: str = ""
     example_unit: str = ""
+
+    @property
+    def ignores_copies(self) -> str:
+        """The argument `ignored_by` of `find_copies`."""
+        return PRIVACY if self.is_private else ""
 
     @property
     def image_sides(self) -> tuple[int, ...]:

@@ -1,10 +1,11 @@
 """Normalization of the strings in a data file, and their parsing as numbers."""
 
+import collections
 import itertools
 import math
 import re
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +28,7 @@ _WRITTEN = {
 }
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,]\d{3})+")  # 1.234 is 1234 where the comma is the decimal sign
 _SWITCH = {"0": "false", "1": "true", "false": "false", "true": "true"}
+_MOST_LEVELS = 20  # different texts of a column such as 2, 3, 4, 5more
 _MOST_LETTERS = 5  # more single letters are an alphabet, in which `a` and `A` differ
 _INVISIBLE = dict.fromkeys(map(ord, "\u200b\u200c\u200d\u2060\ufeff"))
 _MINUS = dict.fromkeys(map(ord, "−–﹣－"), "-")  # as spreadsheets and typesetters write it
@@ -104,20 +106,53 @@ def is_switch(texts: Iterable[str]) -> bool:
     return all(text.casefold() in _SWITCH for text in texts)
 
 
-def fold_spellings(texts: Sequence[str]) -> list[str]:
-    """Return keys that are equal for the spellings of one value: `Yes` and `yes`, or `0` and `false`."""
-    keys = [text.casefold() for text in texts]
-    words = {*itertools.compress(keys, ~no_text(texts))}
+def are_codes(texts: Texts) -> bool:
+    """Return whether texts that are mostly numbers are categories: `2, 3, 4, 5more`, or `01` beside `001`."""
+    if len(texts.distinct) <= _MOST_LEVELS:
+        numbers = read_numbers(texts.distinct)
+        if numbers.strange.any():
+            has_fractions = numbers.like.any() or (np.nan_to_num(numbers.values) % 1).any()
+            return bool(not has_fractions and texts.count_rows()[numbers.strange].min() > 1)  # else a typing error
+    return differ_in_zeros(texts.distinct)
+
+
+def differ_in_zeros(texts: Sequence[str]) -> bool:
+    """Return whether two of these distinct texts are digits that differ only in leading zeros."""
+    digits = [text.lstrip("0") for text in texts if text.isdecimal()]
+    return len({*digits}) < len(digits)
+
+
+def choose_folding(texts: Sequence[str]) -> Callable[[str], str]:
+    """Return a function that gives one key to the spellings of a value: `Yes` and `yes`, or `0` and `false`.
+
+    Capitals matter if the `texts` are an alphabet, the forms of one short code (`AA`, `Aa`, `aa`), or a notation with
+    capitals inside words (`hid`, `hId`).
+    """
+    words = [*itertools.compress(texts, ~no_text(texts))]
     if is_switch(words):
-        return [_SWITCH.get(key, key) for key in keys]
-    if sum(len(word) == 1 for word in words) > _MOST_LETTERS:
-        return [text if len(key) == 1 else key for text, key in zip(texts, keys, strict=True)]
-    return keys
+        return lambda text: _SWITCH.get(text.casefold(), text)
+    spellings = collections.Counter(map(str.casefold, {*words}))
+    repeated = [word for word in words if spellings[word.casefold()] > 1]
+    is_notation = any(word not in (word.lower(), word.upper(), word.title(), word.capitalize()) for word in repeated)
+    if is_notation or (len(spellings) == 1 and repeated and len(repeated[0]) <= 2):
+        return str
+    if sum(len(word) == 1 for word in spellings) > _MOST_LETTERS:
+        return lambda text: text if len(text) == 1 else text.casefold()
+    return str.casefold
+
+
+def match_spellings(texts: Sequence[str], categories: Sequence[str]) -> list[int]:
+    """Return the place of each text among the `categories`, or −1; a spelling matters only if it tells them apart."""
+    fold = choose_folding(categories)
+    counts = collections.Counter(map(fold, categories))
+    places = {text: place for place, text in enumerate(categories)}
+    folded = {fold(text): place for text, place in places.items() if counts[fold(text)] == 1}
+    return [places.get(text, folded.get(fold(text), -1)) for text in texts]
 
 
 def unify_spellings(texts: Texts) -> tuple[Texts, str]:
     """Give each value its most frequent spelling, and words rather than digits; also say what has changed."""
-    keys = fold_spellings(texts.distinct)
+    keys = [*map(choose_folding(texts.distinct), texts.distinct)]
     if len({*keys}) == len(keys):
         return texts, ""
     spellings = zip(map(str.isdecimal, texts.distinct), -texts.count_rows(), texts.distinct, keys, strict=True)

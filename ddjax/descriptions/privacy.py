@@ -15,8 +15,7 @@ def privacy_lines(experiment: Experiment) -> list[str]:
             f"privacy    ε ≤ {clients['epsilon']:g} at δ = {clients['delta']:g} for replacing all data of a client, "
             f"with {clients['sampling']}; noise multiplier {clients['noise_multiplier']:g}, clipping norm "
             f"{clients['clipping_norm']:g}",
-            f"           covered: the server's models and config.json; not covered: "
-            f"{'; '.join(clients['not_covered'])}",
+            *_describe_coverage(clients),
         ]
     if guarantee := describe_privacy(experiment):
         lines += _describe_dp_sgd(guarantee)
@@ -38,6 +37,13 @@ def _describe_dp_sgd(guarantee: dict[str, Any]) -> list[str]:
         f"           a person with {', '.join(group_epsilons)} examples on a device: ε ≤ "
         f"{', '.join(f'{epsilon:g}' for epsilon in group_epsilons.values())}; one example replaced by another: ε ≤ "
         f"{guarantee['epsilon_replaced']:g}",
-        "           covered: messages, trained models and config.json",
-        f"           not covered: {'; '.join(guarantee['not_covered'])}",
+        *_describe_coverage(guarantee),
+    ]
+
+
+def _describe_coverage(guarantee: dict[str, Any]) -> list[str]:
+    *unprotected, _files = guarantee["not_covered"]
+    return [
+        f"           covered: {', '.join(guarantee['covered'])}; publish no other file",
+        f"           not covered: {'; '.join(unprotected)}",
     ]

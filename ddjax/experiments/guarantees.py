@@ -7,10 +7,8 @@ import numpy as np
 from ddjax.backend import sharding
 from ddjax.experiments.construction import servers
 from ddjax.experiments.construction.experiment import Experiment
-from ddjax.experiments.file_names import CONFIG
+from ddjax.experiments.file_names import CONFIG, DATA_DIGESTS
 from ddjax.learning.accountant import other_epsilons
-
-# DROP describe_client_privacy, describe_privacy
 
 
 def spent_epsilons(experiment: Experiment) -> list[float]:
@@ -39,7 +37,7 @@ def describe_privacy(experiment: Experiment) -> dict[str, Any]:
         "noise_multiplier": _rounded_range(noise),
         "clipping_norm": settings.clipping_norm,
         "simulated": experiment.secret is None,
-        "covered": ["messages", "trained models", CONFIG],
+        "covered": ["messages", "the folder models", CONFIG],
         "not_covered": list_unprotected(experiment),
     }
 
@@ -59,7 +57,7 @@ def describe_client_privacy(experiment: Experiment) -> dict[str, Any]:
         "noise_multiplier": float(f"{noise:.4g}"),
         "clipping_norm": settings.update_clipping_norm,
         "simulated": experiment.secret is None,
-        "covered": ["the server's models", CONFIG],
+        "covered": ["the server's models", "the folder models", CONFIG],
         "not_covered": ["what the server itself sees", "who is drawn", *list_unprotected(experiment)],
     }
 
@@ -74,4 +72,4 @@ def list_unprotected(experiment: Experiment) -> list[str]:
     public = ["the size of each local dataset", "the format of the data", "the reference set and the test set"]
     if not entry.build.__module__.startswith("ddjax."):
         public.append(f"what {entry.name} reads from private examples outside its local steps")
-    return [*public, "losses on private examples in the result files"]
+    return [*public, f"all other files, such as results, checkpoints and {DATA_DIGESTS}"]

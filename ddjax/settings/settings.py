@@ -126,7 +126,8 @@ class Settings:
     keep_columns: str = _data(
         "",
         "Columns of a table that are taken as they are written, joined by +. They stay inputs even if they look like "
-        "identifiers or determine the target, numbers such as -999 are not missing, and Yes differs from yes.",
+        "identifiers or determine the target, numbers such as -999 are not missing, and Yes differs from yes. "
+        "A column that is neither numbers nor dates gets a category for each of its texts.",
         separator="+",
     )
     example_unit: str = _data(

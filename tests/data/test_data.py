@@ -328,7 +328,7 @@ def test_csv_of_labels(tmp_path):
         ("a,b", [(f"street{i}", i) for i in range(200)], "b", "column 'a' has 160 different texts"),
         ("a,b", [(1, 2), (1, 2, 3)], "b", "line 3 has 3 values, but the header names 2 columns"),
         ("a,b", [(1, 2), (1,)], "b", "line 3 has 1 values"),
-        ("a,b,a", [(i, i, i) for i in range(9)], "b", "columns 1 and 3 are both named 'a'"),
+        ("a,b,a", [(i, i, i) for i in range(9)], "a", "two columns are named 'a'"),
         ("1,2", [(i, i) for i in range(9)], "b", "line 1 holds numbers (1, 2)"),
         ("a;b", [f"{i};{i};{i}" for i in range(9)], "b", "line 2 has 3 values, but the header names 2 columns"),
         ("a,b", [(i if i != 4 else "34%", i) for i in range(9)], "b", "'34%' on line 6"),

@@ -92,3 +92,27 @@ def test_a_file_that_repeats_a_part_of_another_is_not_read(tmp_path):
     dataset = load_dataset(tmp_path, target_column="y")
     np.testing.assert_array_equal(np.concatenate([dataset.x_train, dataset.x_test]), X)
     assert not dataset.owners
+
+
+def test_a_few_wrong_labels_leave_copies_together():
+    y = np.tile(Y, 4) ^ (np.arange(1200) % 23 == 0)
+    dataset = load_dataset((np.tile(X, (4, 1)), y))
+    assert rows_of(dataset.x_train).isdisjoint(rows_of(dataset.x_test))
+
+
+@pytest.mark.parametrize("choice", [{}, {"reference_alpha": 5.0}])
+def test_no_device_holds_a_copy_of_a_reference_example(choice):
+    problem = ddjax.make_problem((np.tile(X, (4, 1)), np.tile(Y, 4)), NETWORK, reference_size=201, **choice)
+    assert rows_of(problem.reference).isdisjoint(rows_of(problem.x))
+    assert len(problem.x) >= 960 - 201 - 6
+
+
+def test_new_devices_hold_no_copy_of_a_training_example():
+    def divide(rows, **choices):
+        return ddjax.make_problem((X[rows], Y[rows]), NETWORK, partition="iid", **choices)
+
+    problem = divide(np.r_[:300, :60], new_devices=1)
+    assert rows_of(problem.new_devices[0]).isdisjoint(rows_of(problem.x))
+    for choices in {"new_devices": 0.5}, {"audit": True, "private_test": 0.5}, {"privacy": "example"}:
+        with pytest.raises(ddjax.InputError, match="remove the copies"):
+            divide(np.tile(np.arange(300), 4), **choices)

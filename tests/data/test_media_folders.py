@@ -179,5 +179,5 @@ def test_one_refusal_names_all_unusable_columns():
     n = np.arange(20)
     columns = {"id": n, "empty": None, "full name": [f"a{k}b" for k in n], "mixed": [*n[1:], "many"], "x": n / 3}
     table = pd.DataFrame(columns | {"y": n % 2})
-    with pytest.raises(InputError, match=r"--ignore_columns='id\+empty\+full name\+mixed'"):
+    with pytest.raises(InputError, match=r"--ignore_columns='id\+full name\+mixed'"):
         load_dataset(table, target_column="y", ignore_columns="id")

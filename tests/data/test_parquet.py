@@ -246,7 +246,7 @@ LISTS = {"x": [[1, 2]] * 8 + [[1, 2, 3]], "y": [0, 1, 0] * 3}
             {"target_column": "y"},
             "'y' is missing in 9 rows, beginning with row 0",
         ),
-        ({"a": [1] * 9, " a": [1] * 9}, {"target_column": "a"}, "columns 1 and 2 are both named 'a'"),
+        ({"a": [1] * 9, " a": [1] * 9}, {"target_column": "a"}, "two columns are named 'a'"),
     ],
 )
 def test_unsuitable_columns_are_named(tmp_path, columns, options, message):

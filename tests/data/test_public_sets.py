@@ -46,8 +46,8 @@ def make_texts(rows, seed):
     return [f"{' '.join(row)} number{n}" for n, row in enumerate(words)]
 
 
-@pytest.mark.parametrize("public", [255 * PUBLIC, (PUBLIC - PUBLIC.mean()) / PUBLIC.std(), PUBLIC / 255])
-def test_pixels_on_another_scale_get_a_warning(public):
+@pytest.mark.parametrize("public", [5 * PUBLIC, (PUBLIC - PUBLIC.mean()) / PUBLIC.std(), PUBLIC / 5])
+def test_pixels_on_a_slightly_different_scale_get_a_warning(public):
     assert "the reference set from" in describe_doubts(prepare(PRIVATE, public))
 
 
@@ -70,23 +70,19 @@ def test_public_bytes_equal_the_floats_of_the_same_images(own):
 
 def test_a_reference_set_does_not_change_the_private_data():
     private = np.uint8(np.round(255 * PRIVATE[0])), PRIVATE[1]
-    first, second = (prepare(private, x).problem for x in (BYTES, BYTES // 50))
+    first, second = (prepare(private, x).problem for x in (BYTES, BYTES // 10))
     np.testing.assert_array_equal(first.x[:], second.x[:])
     np.testing.assert_array_equal(first.x_test, second.x_test)
 
 
 @pytest.mark.parametrize("role", ["reference_dataset", "extra_test"])
-@pytest.mark.parametrize(
-    ("change", "words"),
-    [(lambda age: 365 * age, "check their units"), (lambda age: age.mask(age.index % 5 == 0, -999), "-999")],
-)
-def test_every_further_table_has_the_same_checks(role, change, words):
+def test_every_further_table_has_the_same_checks(role):
     table, labels = make_table(200, 1)
-    further = table.assign(age=change(table["age"])).join(labels)
-    experiment = build(
-        **TINY, dataset=pd.concat(make_table(500, 0), axis=1), target_column="outcome", **{role: further}
-    )
-    assert words in describe_doubts(experiment)
+    settings = TINY | {"dataset": pd.concat(make_table(500, 0), axis=1), "target_column": "outcome"}
+    with pytest.raises(ddjax.InputError, match="column 'age': -999 is in 40 rows"):
+        build(**settings, **{role: table.assign(age=table["age"].mask(table.index % 5 == 0, -999)).join(labels)})
+    experiment = build(**settings, **{role: table.assign(age=365 * table["age"]).join(labels)})
+    assert "check their units" in describe_doubts(experiment)
     assert "'age'" in describe_doubts(experiment)
 
 

@@ -80,8 +80,11 @@ def test_json_is_matched_by_key_and_may_change_its_types(tmp_path):
     [
         ([[{"role": "user", "content": "hello"}]] * 60, "column 'z' holds list<.*; use --ignore_columns=z$"),
         ([uuid.UUID(int=row) for row in range(60)], "column 'z' has 48 different texts"),
-        ([f"{'a long story ' * 99}{row}" for row in range(60)], "^.{,200}--input_key=z to learn from texts$"),
-        (["checked"] + [None] * 59, "column 'z' has .* of the 48 training rows"),
+        (
+            [f"{'a long story ' * 99}{row}" for row in range(60)],
+            "^.{,200}--input_key=z to learn from texts; --keep_columns=z .{,30}$",
+        ),
+        (["checked", "lost", "late"] + [None] * 57, "column 'z' has .* of the 48 training rows"),
     ],
 )
 def test_an_unsuitable_column_is_named_after_a_misspelt_target(values, message):

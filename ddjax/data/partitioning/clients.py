@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ddjax.data.copies import gather_copies
+from ddjax.data.copies import gather_copies, have_copy_among
 from ddjax.data.dataset import Dataset, draw_test_split
 from ddjax.data.partitioning.index_files import read_client_indices
 from ddjax.data.partitioning.partitions import index_file
@@ -67,7 +67,7 @@ def draw_test_rows(
         order = spare_last_examples(order, size, owner)
     note = ""
     if originals is not None:
-        has_copy = np.isin(originals[order[:size]], originals[order[size:]])  # because an owner has kept it
+        has_copy = have_copy_among(order[:size], order[size:], originals)  # because an owner has kept it
         if not has_copy.all():
             order[:size] = order[:size][np.argsort(has_copy, kind="stable")]
             size -= int(has_copy.sum())

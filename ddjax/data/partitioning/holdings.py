@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ddjax.backend.exclusive import run_exclusively
+from ddjax.data.copies import have_copy_among
 from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.partitioning.partitions import apply_partition
@@ -89,6 +90,23 @@ def partition_examples(
     new_rows = np.concatenate([np.zeros(0, int), *new_parts])
     holders = np.repeat(np.arange(new_devices), [*map(len, new_parts)])
     return [private[share] for share in shares[:devices]], new_rows, holders
+
+
+def remove_seen_examples(
+    rows: np.ndarray, holders: np.ndarray, trained: np.ndarray, originals: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Remove from the `rows` `[P]` of the new devices, and from their `holders`, the copies of `trained` rows.
+
+    Raises:
+      InputError: most rows are such copies.
+    """
+    is_unseen = ~have_copy_among(rows, trained, originals)
+    if 2 * is_unseen.sum() < len(rows):
+        raise InputError(
+            "most examples of the new devices are copies of training examples; remove the copies, or leave out "
+            "--new_devices"
+        )
+    return rows[is_unseen], holders[is_unseen]
 
 
 def _split_by_new_owners(

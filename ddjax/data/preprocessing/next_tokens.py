@@ -54,8 +54,9 @@ def from_documents(
     if not tests:
         if index_file(options.partition) and len(texts) != len(train):  # its indices cannot count parts of texts
             options = options._replace(partition="")
+        originals = find_copies([np.array(texts, object)], ignored_by=options.ignores_copies)
         order, tested, about, positions = draw_test_rows(
-            len(texts), source, options, None if owner is None else owner[rows], find_copies([np.array(texts, object)])
+            len(texts), source, options, None if owner is None else owner[rows], originals
         )
         tests = [texts[n] for n in tested]
         texts = [texts[n] for n in order]

@@ -30,6 +30,11 @@ class Sentinel(NamedTuple):
     occurrences: int
     is_certain: bool
 
+    @property
+    def is_usual_code(self) -> bool:
+        """Whether it is certain, and one of −99, −999, …."""
+        return self.is_certain and -self.value in _NINES
+
 
 def refuse_masks(*arrays: Any) -> None:
     """Raise `InputError` if one of the arrays is a NumPy `MaskedArray` in which some values are masked."""
@@ -46,7 +51,7 @@ def check_arrays(dataset: Dataset, source: str) -> list[str]:
     for parts in (inputs, targets if dataset.y_train.dtype.kind == "f" else []):
         sentinels = {name: find_sentinels(values) for name, values in parts}
         for name, values in parts:
-            if certain := [item for item in sentinels[name] if item.is_certain and -item.value in _NINES]:
+            if certain := [item for item in sentinels[name] if item.is_usual_code]:
                 place = f"{source}: {name}"
                 raise InputError(next(describe_sentinels(place, certain, values.shape, remedy)))
         described = ([*describe_sentinels(name, sentinels[name], values.shape, remedy)] for name, values in parts)

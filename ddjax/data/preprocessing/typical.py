@@ -8,11 +8,13 @@ import numpy as np
 
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling, by_column
+from ddjax.errors import InputError
 
 _SAMPLED_NUMBERS = 2**18
 _ENDS = 0.005, 0.995  # the quantiles that stand for the ends of a range
 _FAR, _NEAR = 10, 3  # deviations from the mean: the limit for any sample, and that for a large one
 _ENOUGH_ROWS, _ENOUGH_NUMBERS = 30, 5000
+_OTHER_SCALE = 30  # factor between typical values that no difference of the examples explains
 _WIDEST_TABLE = 256  # wider tables tend to hold pixels, whose columns differ much between two kinds of images
 
 
@@ -46,6 +48,27 @@ def compare_with_typical(x: np.ndarray, typical: Mapping[str, Any], names: Seque
         yield from _compare_columns(sample, typical, names or [f"[:, {n}]" for n in range(sample.shape[1])])
     elif np.median(np.abs((sample - typical["offset"]) / typical["scale"])) > _FAR:
         yield "the inputs lie far from the training inputs; check that both have the same scale"
+
+
+def refuse_other_scale(training: np.ndarray, x: np.ndarray, name: str) -> None:
+    """Raise `InputError` if most features of `x` `[M, …]` are far larger or smaller than in the `training` inputs."""
+    if min(len(training), len(x)) < _ENOUGH_ROWS:
+        return
+    with np.errstate(invalid="ignore"):
+        ratios = _measure_magnitudes(x) - _measure_magnitudes(training)
+    ratios = ratios[np.isfinite(ratios)]
+    ratio = np.exp(np.median(ratios)) if len(ratios) else 1
+    if (factor := max(ratio, 1 / ratio)) > _OTHER_SCALE:
+        raise InputError(
+            f"the inputs of {name} are about {factor:.3g} times as {'large' if ratio > 1 else 'small'} as the "
+            "training inputs; scale both in the same way"
+        )
+
+
+def _measure_magnitudes(x: np.ndarray) -> np.ndarray:
+    """Return the mean logarithm of the nonzero magnitudes in each column of `[M, P]`, or in all of any other array."""
+    sizes = np.abs(_take_sample(x)).reshape(-1, x.shape[1] if x.ndim == 2 else 1)
+    return np.log(np.where(sizes > 0, sizes, 1)).sum(0) / np.count_nonzero(sizes, 0)
 
 
 def _take_sample(x: np.ndarray) -> np.ndarray:

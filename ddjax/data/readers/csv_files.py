@@ -10,7 +10,15 @@ import numpy as np
 from ddjax.data.labels import join_names
 from ddjax.data.readers.csv_headers import count_title_rows, explain_data_row, is_header
 from ddjax.data.readers.csv_layouts import SEPARATORS, find_layout, read_rows
-from ddjax.data.readers.csv_rows import LINE_END, Body, check_quotes, find_stray_quote, parse_rows, width_error
+from ddjax.data.readers.csv_rows import (
+    LARGEST_BLOCK,
+    LINE_END,
+    Body,
+    check_quotes,
+    find_stray_quote,
+    parse_rows,
+    width_error,
+)
 from ddjax.data.tabular.table import Table, encode_texts, make_table, name_by_position, parse_position
 from ddjax.data.texts import clean_text, read_numbers
 from ddjax.errors import InputError
@@ -63,7 +71,7 @@ def read_table(
       path: path of the file.
       encoding: encoding of the file; empty to use the file's byte-order mark, or else UTF-8.
       comment: prefix of the lines that are skipped; empty to skip no line.
-      ignore_columns: names of unused columns, joined by `+`; all other column names must be unique in the header.
+      ignore_columns: names of unused columns, joined by `+`.
       column: the user's name or position of a column, or an empty text; `None` if the table must have a header. The
         columns of a table without a header are named 1, 2, ….
 
@@ -115,7 +123,7 @@ def split_cells(path: str, content: bytes, comment: str = "", column: str | None
             f"left out {format_count(len(repeated), 'repeated header')} (the first is line {lines[repeated[0]]})"
         )
     if len(unwanted := np.union1d(repeated, _find_blank_lines(data, lines, content, separator, comments)).astype(int)):
-        data = data.take(np.delete(np.arange(len(data)), unwanted))
+        data = data.filter(~np.isin(np.arange(len(data)), unwanted))  # `take` fails beyond 2 GB of text
         lines = np.delete(lines, unwanted)
     _refuse_totals(path, data, lines)
     return Cells(data, lines, body.has_header, tuple(notes))
@@ -172,7 +180,7 @@ def _read_head(
         raise InputError(f"{path} is not a readable .csv: it is empty")
     lines = [line for line, _ in numbered]
     rows = [row for _, row in numbered]
-    block = int(np.clip(8 * len(text), 2**20, 2**30))
+    block = int(np.clip(8 * len(text), 2**20, LARGEST_BLOCK))
     if column is not None and (titles := count_title_rows(rows, column)):
         title = clean_text(" ".join(rows[0]))
         notes.append(f"the table begins on line {lines[titles]}; what is above it ({title!r}) is not read")

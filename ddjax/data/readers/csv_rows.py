@@ -20,6 +20,7 @@ from ddjax.errors import InputError
 if TYPE_CHECKING:
     import pyarrow as pa
 
+LARGEST_BLOCK = 2**30
 LINE_END = re.compile(rb"\r\n?|\n")
 
 
@@ -54,9 +55,13 @@ def parse_rows(path: str, content: bytes, body: Body) -> tuple["pa.Table", np.nd
     data, irregular = _parse(path, content, body)
     if irregular:  # such as rows with a further separator at their end
         repairs = {row: _repair_row(path, content, row, body) for row in irregular}
-        data, irregular = _parse(path, b"\n".join(repairs.get(line, line) for line in content.splitlines()), body)
+        rows = _split_rows(content, body.separator) if any(map(LINE_END.search, irregular)) else content.splitlines()
+        data, irregular = _parse(path, b"\n".join(repairs.get(row, row) for row in rows), body)
     for row in irregular:
         raise _row_error(path, content, row, body)
+    last_line = content[content.rfind(b"\n", 0, len(content) - 2) + 1 :]
+    if last_line.count(b'"') % 2:  # as in a file that was cut off
+        check_quotes(path, content, body.separator)
     lines = body.line + np.arange(len(data))
     if b'"' in content and (breaks := _count_line_breaks(data)).any():
         check_quotes(path, content, body.separator)
@@ -95,7 +100,15 @@ def _parse(path: str, content: bytes, body: Body) -> tuple["pa.Table", dict[byte
         return pa.csv.read_csv(pa.py_buffer(content)[start:], reading, parsing, converting), irregular
     except pa.ArrowInvalid:
         check_quotes(path, content, body.separator)
+        if body.block < min(len(content), LARGEST_BLOCK):
+            return _parse(path, content, body._replace(block=min(8 * body.block, LARGEST_BLOCK)))
         raise InputError(f"{path} has a row of more than {body.block / 1e6:.2g} MB; save it as Parquet") from None
+
+
+def _split_rows(content: bytes, separator: str) -> list[bytes]:
+    """Split a file at the line ends that are outside quoted cells."""
+    quoted = rf'(?<![^{re.escape(separator)}\r\n])"(?:[^"]++|"")*+"'
+    return re.findall(rf'(?!\Z)((?:{quoted}|[^"\r\n]++|")*+)(?:\r\n?|\n|\Z)'.encode(), content)
 
 
 def _split_row(row: bytes, separator: str) -> list[str]:
@@ -111,7 +124,7 @@ def _repair_row(path: str, content: bytes, row: bytes, body: Body) -> bytes:
         raise _row_error(path, content, row, body)
     text = io.StringIO()
     cells = cells[: body.needed] + [""] * (body.width - body.needed)
-    csv.writer(text, delimiter=body.separator, lineterminator="").writerow(cells)
+    csv.writer(text, delimiter=body.separator, lineterminator="", quoting=csv.QUOTE_ALL).writerow(cells)
     return text.getvalue().encode()
 
 

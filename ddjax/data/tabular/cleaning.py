@@ -9,8 +9,11 @@ from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.preprocessing.sentinels import Sentinel, describe_sentinels, find_sentinels
 from ddjax.data.tabular.columns import ParsedColumn
 from ddjax.data.texts import Numbers, unify_spellings
+from ddjax.errors import InputError
 from ddjax.text.commands import quote
 from ddjax.text.phrases import format_count
+
+_FEWEST_MEASUREMENTS = 10  # different numbers; among fewer, such as the prices 9, 19 and 99, none stands out
 
 
 def clean_columns(
@@ -21,15 +24,17 @@ def clean_columns(
     Args:
       parsed: the columns.
       verbatim: names of the columns whose texts and finite numbers stay as they are.
-      trained: for new rows, the columns of the training table, whose sentinels hold too.
+      trained: for new rows, the columns of the training table; only their sentinels are then missing.
+
+    Raises:
+      InputError: new rows have a code such as −999 that the training table lacks.
     """
     names = [name for name, column in parsed.items() if column.kind == "numbers" and name not in verbatim]
     numbers = [parsed[name].numbers for name in names]
     sentinels = dict(
         zip(names, map_in_parallel(_find_sentinels, numbers, len(numbers[0].values) if names else 0), strict=True)
     )
-    codes = {item.value for items in sentinels.values() for item in items if item.is_certain and item.value < 0}
-    recorded = {column.name: column.sentinels for column in trained}
+    marks_of = {column.name: {*column.sentinels} for column in trained} or _select_marks(sentinels)
     cleaned = {}
     notes = []
     for name, column in parsed.items():
@@ -39,9 +44,10 @@ def clean_columns(
             column = column._replace(texts=texts)
             notes += [f"column {name!r} is read with {changes}; {remedy}"] if changes else []
         elif column.kind == "numbers":
-            marks = {item.value for item in sentinels.get(name, ()) if item.is_certain or item.value in codes}
-            marks |= {*recorded.get(name, ())}
+            marks = marks_of.get(name, set())
             doubtful = [item for item in sentinels.get(name, ()) if item.value not in marks]
+            if new_codes := [item for item in doubtful if item.is_usual_code]:
+                raise InputError(next(describe_sentinels(f"column {name!r}", new_codes, (), "leave it empty")))
             notes += describe_sentinels(f"column {name!r}", doubtful, (), "leave it empty")
             values = column.numbers.values
             for mark in (*sorted(marks), np.inf):
@@ -57,6 +63,15 @@ def clean_columns(
     return cleaned, notes
 
 
+def _select_marks(sentinels: Mapping[str, list[Sentinel]]) -> dict[str, set[float]]:
+    """Return the numbers that are missing in each column; a negative one that is certain anywhere holds everywhere."""
+    codes = {item.value for items in sentinels.values() for item in items if item.is_certain and item.value < 0}
+    return {
+        name: {item.value for item in items if item.is_certain or item.value in codes}
+        for name, items in sentinels.items()
+    }
+
+
 def _find_sentinels(numbers: Numbers) -> list[Sentinel]:
     values = numbers.values
     is_finite = np.isfinite(values)
@@ -64,4 +79,10 @@ def _find_sentinels(numbers: Numbers) -> list[Sentinel]:
     low = values.min(initial=np.inf)
     high = values.max(initial=-np.inf)
     may_have_some = low <= -99 or np.count_nonzero((values == low) | (values == high)) > 2  # much quicker to see
-    return find_sentinels(values) if may_have_some else []
+    sentinels = find_sentinels(values) if may_have_some else []
+    if not sentinels:
+        return []
+    ordinary = np.setdiff1d(values, [item.value for item in sentinels])
+    if len(ordinary) >= _FEWEST_MEASUREMENTS or (len(ordinary) > 2 and (np.diff(ordinary) == 1).all()):
+        return sentinels
+    return [item._replace(is_certain=item.is_usual_code) for item in sentinels]

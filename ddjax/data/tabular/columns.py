@@ -3,7 +3,7 @@
 import datetime
 import itertools
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,8 +11,8 @@ import numpy as np
 from ddjax.data.dataset import Column
 from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.tabular.string_columns import iterate_marked, read_number_column
-from ddjax.data.tabular.table import Table, is_number, to_strings
-from ddjax.data.texts import Numbers, Texts, is_switch, no_text, quote_text, read_numbers
+from ddjax.data.tabular.table import Table, is_number, is_string, to_strings
+from ddjax.data.texts import Numbers, Texts, are_codes, differ_in_zeros, is_switch, no_text, quote_text, read_numbers
 
 MAX_CATEGORIES = 100  # of a column; one with more different texts probably holds names
 # A number behind a currency sign or before a unit, such as `$5`, `5 kg` or `5%`.
@@ -32,6 +32,7 @@ _FORMS = [
     for time in ("", " %H %M", " %H %M %S", " %H %M %S %f", " %I %M %p", " %I %M %S %p")
 ]
 _ISO = "ISO8601"
+_FIRST_DOUBTFUL_DAY = (datetime.date(2041, 1, 1) - datetime.date(1970, 1, 1)).days  # of years with two digits
 _SAMPLE = 500  # different texts that show the format of dates
 
 
@@ -42,10 +43,10 @@ class ParsedColumn(NamedTuple):
       kind: `numbers`, `dates` or `texts`.
       numbers: the numbers, and which values are missing; dates are days since 1970-01-01.
       note: remark for the user about how the column was parsed; empty if there is nothing unusual.
-      unsure: a date whose day and month could be swapped, given as its row number and a text that states both
+      unsure: a date whose century or order of day and month is open, as its row number and a text that states both
         interpretations; `None` if no date is ambiguous.
       form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
-        times, and for numbers with a unit, it is a sample value with every digit replaced by 0, such as `00 kg`.
+        times, and for numbers with a unit, it is the value 0 in that format, such as `0 kg`.
       texts: the texts, if that is the `kind`.
       is_written: whether the numbers were read from texts, whose meaning may depend on the other columns.
       sentinels: the numbers that `clean_columns` has made missing.
@@ -78,7 +79,9 @@ class ParsedColumn(NamedTuple):
         return self.texts.codes if self.kind == "texts" else self.numbers.values
 
 
-def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[str, ParsedColumn]:
+def parse_columns(
+    table: Table, names: Sequence[str], target: str = "", verbatim: Collection[str] = ()
+) -> dict[str, ParsedColumn]:
     """Decide for each column in `names` whether it holds numbers, dates or other texts.
 
     If the file format stores types, as Parquet does, numeric columns stay numbers. In such a format, categorical
@@ -91,19 +94,31 @@ def parse_columns(table: Table, names: Sequence[str], target: str = "") -> dict[
       names: names of the columns.
       target: name of the target column; its integer labels are not replaced by class names, even if the table stores
         such names.
+      verbatim: names of the columns that are texts unless all their values are plainly numbers or dates.
     """
 
     def parse(name: str) -> ParsedColumn:
+        if name == target and _has_padded_labels(table, name):
+            return ParsedColumn.from_texts(table.encode(name))
         if (name == target or name not in table.classes) and (typed := _read_typed(table, name)):
             return typed
-        if name not in table.untyped and _are_codes(table, name, texts := table.encode(name)):
+        if name not in table.untyped and _has_stored_codes(table, name, texts := table.encode(name)):
             return ParsedColumn.from_texts(texts)
         return _read_written(table, name)
 
     parsed = dict(zip(names, map_in_parallel(parse, names, table.rows), strict=True))
     plain = [column.numbers for column in parsed.values() if column.kind == "numbers"]
     signs = {numbers.decimal for numbers in plain if not numbers.strange.any()} - {""}
-    return {name: _complete(table, name, column, signs) for name, column in parsed.items()}
+    parsed = {name: _complete(table, name, column, signs) for name, column in parsed.items()}
+    for name in parsed.keys() & {*verbatim} - {target}:
+        if parsed[name].numbers.strange.any() or parsed[name].unsure:
+            parsed[name] = ParsedColumn.from_texts(table.encode(name))
+    return parsed
+
+
+def _has_padded_labels(table: Table, name: str) -> bool:
+    is_written = is_string(table.data[name].type) and all(map(str.isdecimal, table.sample(name)))
+    return is_written and differ_in_zeros(table.encode(name).distinct)
 
 
 def parse_as_trained(table: Table, columns: Sequence[Column]) -> dict[str, ParsedColumn]:
@@ -153,17 +168,14 @@ def _read_typed(table: Table, name: str) -> ParsedColumn | None:
     return ParsedColumn("numbers", Numbers.from_values(values, "" if integers else "."))
 
 
-def _are_codes(table: Table, name: str, texts: Texts) -> bool:
+def _has_stored_codes(table: Table, name: str, texts: Texts) -> bool:
     """Return whether a column of a format that stores types has category codes, such as postcodes.
 
     It must have few distinct values, and either a categorical type or only strings of digits.
     """
-    import pyarrow as pa
-
-    stored = table.data.field(name).type
     if len(codes := {*texts.distinct} - {""}) > min(MAX_CATEGORIES, table.rows // 2):
         return False
-    return pa.types.is_dictionary(stored) or name in table.classes or all(map(str.isdecimal, codes))
+    return table.declares_categories(name) or all(map(str.isdecimal, codes))
 
 
 def _as_strings(table: Table, name: str) -> Any:
@@ -249,6 +261,10 @@ def _read_dates(name: str, texts: Texts) -> ParsedColumn | None:
             row = int(differ[texts.codes].argmax())
             meanings = (datetime.date(1970, 1, 1) + datetime.timedelta(read[texts.codes[row]]) for read in (best, days))
             unsure = row, " or ".join(map(str, meanings))
+    if "%y" in form and (is_late := numbers.values >= _FIRST_DOUBTFUL_DAY).any():
+        row = int(is_late.argmax())
+        year = (datetime.date(1970, 1, 1) + datetime.timedelta(numbers.values[row])).year
+        unsure = row, f"in {year - 100} or {year}"
     return ParsedColumn("dates", numbers, _date_note(name), unsure, form)
 
 
@@ -301,13 +317,13 @@ def _read_quantities(name: str, texts: Texts, numbers: Numbers, signs: set[str])
     """Read a column as times, or as numbers with a common unit; if that fails, keep it as texts or plain numbers."""
     is_present = np.bincount(texts.codes[~numbers.missing], minlength=len(texts.distinct)) > 0
     present = [*itertools.compress(texts.distinct, is_present)]
-    parts = dict(zip(present, itertools.takewhile(bool, map(_parse_quantity, present)), strict=False))
+    parts: dict[str, Any] = dict(zip(present, itertools.takewhile(bool, map(_parse_quantity, present)), strict=False))
     if len(parts) == len(present) and len({part[1] for part in parts.values() if part}) == 1:
         read = _read_magnitudes(texts.distinct, parts, next(iter(signs)) if len(signs) == 1 else "")
         if not read.strange.any():
             note = f"column {name!r}: {present[-1]!r} is read as {read.values[is_present][-1]:.10g}"
-            return ParsedColumn("numbers", read.take(texts.codes), note, form=re.sub(r"\d", "0", present[-1]))
-    if numbers.mostly and not is_switch(present):
+            return ParsedColumn("numbers", read.take(texts.codes), note, form=parts[present[-1]][1])
+    if numbers.mostly and not (is_switch(present) or are_codes(texts)):
         return ParsedColumn("numbers", numbers)
     forms = [re.sub(r"[\d.,]+", "0", text) for text in present]
     examples = " and ".join(map(quote_text, [*dict(zip(forms, present, strict=True)).values()][:2]))
@@ -337,14 +353,14 @@ def _read_as_trained(texts: list[str], form: str, sign: str) -> Numbers:
         days = _mark_other_texts(_days_since_epoch(texts, form), texts)
         reading = days.strange.any() and _read_dates("", Texts(texts, np.arange(len(texts))))
         return reading.numbers if reading and not reading.unsure else days
-    unit = (_parse_quantity(form) or ("", ()))[1]
+    unit = (_parse_quantity(form) or ("", ""))[1]
     parts = {text: part for text in texts if (part := _parse_quantity(text)) and part[1] == unit}
     numbers = _read_magnitudes(texts, parts, sign)
     return _mark_other_texts(np.where(numbers.strange, np.nan, numbers.values), texts)
 
 
-def _parse_quantity(text: str) -> tuple[str, tuple] | None:
-    """Split a text such as `5 kg` into its number and its unit; return `None` if the text has no such form.
+def _parse_quantity(text: str) -> tuple[str, str] | None:
+    """Split a text such as `5 kg` into its number and its form, `0 kg`; return `None` if it is no quantity.
 
     A time such as `1:30` becomes the number 1.5, whether it means hours and minutes or minutes and seconds.
     """
@@ -357,6 +373,8 @@ def _parse_quantity(text: str) -> tuple[str, tuple] | None:
                 hours += 12
         hours += 24 * int(day)
         number = hours + int(minute) / 60 + float(second.replace(",", ".")) / 3600
-        return f"{number:.12f}", (second == "0", half == "0")
-    measured = _MEASURED.fullmatch(text)
-    return measured and (measured[2], (measured[1], measured[3]))
+        return f"{number:.12f}", "0:00" + ("" if second == "0" else ":00") + ("" if half == "0" else " am")
+    if not (measured := _MEASURED.fullmatch(text)):
+        return None
+    currency, digits, unit = measured.groups("")
+    return digits, f"{currency} 0{unit}".lstrip()

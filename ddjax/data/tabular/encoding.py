@@ -1,6 +1,5 @@
 """Conversion of the columns of a table to model inputs, targets, and the owners of the rows (such as users)."""
 
-import collections
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -8,12 +7,21 @@ from typing import NamedTuple
 import numpy as np
 
 from ddjax.data.dataset import Column
+from ddjax.data.limits import check_memory
 from ddjax.data.preprocessing.parallel import map_in_parallel
 from ddjax.data.readers.formats import find_medium
 from ddjax.data.tabular.columns import MAX_CATEGORIES, ParsedColumn
 from ddjax.data.tabular.roles import Roles
 from ddjax.data.tabular.table import Table, is_string
-from ddjax.data.texts import Texts, fold_spellings, may_group_thousands, no_text, quote_text, read_numbers
+from ddjax.data.texts import (
+    Texts,
+    differ_in_zeros,
+    match_spellings,
+    may_group_thousands,
+    no_text,
+    quote_text,
+    read_numbers,
+)
 from ddjax.errors import InputError
 from ddjax.text.commands import quote
 from ddjax.text.phrases import format_count
@@ -24,10 +32,11 @@ _MOST_REASONS = 5
 
 
 class _Fault(NamedTuple):
-    """Why a column is unusable, and what the user can do besides leaving it out."""
+    """Why a column is unusable, what the user can do besides leaving it out, and whether it could be categories."""
 
     reason: str
     remedy: str = ""
+    has_texts: bool = True
 
 
 def fit_columns(
@@ -44,7 +53,8 @@ def fit_columns(
     is_training[train] = True
 
     def fit(name: str) -> Column | _Fault:
-        return _find_fault(table, name, parsed[name]) or _fit_column(name, parsed[name], is_training)
+        fault = _find_fault(table, name, parsed[name])
+        return fault or _fit_column(name, parsed[name], is_training, name in roles.verbatim)
 
     inputs = [name for name in parsed if name != roles.target]
     fitted = dict(zip(inputs, map_in_parallel(fit, inputs, table.rows), strict=True))
@@ -57,7 +67,7 @@ def fit_columns(
         elif name == roles.input:
             columns.append(Column(name, "text"))
         elif name not in parsed and name != roles.target:
-            faults[name] = _Fault(f"holds {table.data.field(name).type}, not single numbers or texts")
+            faults[name] = _Fault(f"holds {table.data.field(name).type}, not single numbers or texts", has_texts=False)
         elif name != roles.target:
             column = fitted[name]
             if isinstance(column, _Fault):
@@ -72,7 +82,7 @@ def fit_columns(
     return tuple(columns), notes
 
 
-def _fit_column(name: str, column: ParsedColumn, is_training: np.ndarray) -> Column | _Fault:
+def _fit_column(name: str, column: ParsedColumn, is_training: np.ndarray, is_verbatim: bool) -> Column | _Fault:
     missing = int(np.count_nonzero(column.missing))
     present = column.values[is_training & ~column.missing]
     if column.kind != "texts" and len(present):
@@ -80,11 +90,11 @@ def _fit_column(name: str, column: ParsedColumn, is_training: np.ndarray) -> Col
         return Column(name, "number", missing, median, (), "", column.numbers.decimal, column.form, column.sentinels)
     texts = column.texts.distinct
     categories = tuple(sorted(itertools.compress(texts, np.bincount(present.astype(int)))))
-    if categories and len(categories) <= min(MAX_CATEGORIES, len(present) // 2):
+    if categories and (is_verbatim or len(categories) <= np.clip(len(present) // 2, 1, MAX_CATEGORIES)):
         return Column(name, "category", missing, categories=categories)
     if len(categories) <= MAX_CATEGORIES and 2 * len(present) < is_training.sum():
         count = f"a value in only {len(present)}" if len(present) else "no value in any"
-        return _Fault(f"has {count} of the {is_training.sum()} training rows")
+        return _Fault(f"has {count} of the {is_training.sum()} training rows", has_texts=bool(categories))
     spelling = column.note.partition(" holds ")[2] if max(map(len, texts)) <= 30 else ""
     remedy = f"--input_key={quote(name)} to learn from texts" + (f" (it holds {spelling})" if spelling else "")
     return _Fault(f"has {len(categories)} different texts, too many for categories", remedy)
@@ -103,7 +113,7 @@ def refuse_target_leaks(table: Table, leaks: Sequence[str], roles: Roles) -> Non
         remedy = (
             f"--keep_columns={quote('+'.join([*roles.verbatim, *names]))} if such values are known before the target"
         )
-        fault = _Fault(f"determines the target {roles.target!r}", remedy)
+        fault = _Fault(f"determines the target {roles.target!r}", remedy, has_texts=False)
         raise _unusable_columns_error(table, dict.fromkeys(names, fault), roles)
 
 
@@ -131,6 +141,8 @@ def _unusable_columns_error(table: Table, faults: Mapping[str, _Fault], roles: R
         reasons[_MOST_REASONS - 1 :] = [f"{len(reasons) - _MOST_REASONS + 1} more columns are unusable"]
     flag = f"--ignore_columns={quote('+'.join([*ignored, *faults]))}"
     alternative = next((f", or {fault.remedy}" for fault in faults.values() if fault.remedy), "")
+    if readable := [name for name, fault in faults.items() if fault.has_texts]:
+        alternative += f"; --keep_columns={quote('+'.join([*roles.verbatim, *readable]))} makes each text a category"
     return InputError(f"{table.path}: {'; '.join(reasons)}; use {flag}{alternative}")
 
 
@@ -152,7 +164,9 @@ def encode_columns(
     Raises:
       InputError: a numeric column holds a text that is not a number.
     """
-    x = np.empty((table.rows, len(list_input_names(columns))))
+    width = len(list_input_names(columns))
+    check_memory(table.path, 10 * table.rows * width)
+    x = np.empty((table.rows, width))
     mask = np.zeros(x.shape, bool)
     has_gaps = False
     features: list[np.ndarray] = []
@@ -174,7 +188,8 @@ def encode_columns(
         elif column.kind == "category":
             texts = parsed[column.name].texts
             missing = parsed[column.name].missing
-            codes = np.where(missing, -1, _match_categories(texts.distinct, column.categories)[texts.codes])
+            matches = np.array(match_spellings(texts.distinct, column.categories), np.int32)
+            codes = np.where(missing, -1, matches[texts.codes])
             if len(unknown := np.flatnonzero((codes < 0) & ~missing)):
                 notes.append(
                     f"column {column.name!r}: {len(unknown)} of the {rows} "
@@ -190,16 +205,6 @@ def encode_columns(
 
     map_in_parallel(fill_block, range(0, table.rows, step), table.rows)
     return x, mask if has_gaps else None, notes
-
-
-def _match_categories(texts: Sequence[str], categories: Sequence[str]) -> np.ndarray:
-    """Return the place of each text's category, or −1; a spelling matters only where it tells categories apart."""
-    keys = fold_spellings([*categories, *texts])
-    spellings = collections.Counter(keys[: len(categories)])
-    places = {category: place for place, category in enumerate(categories)}
-    folded = {key: place for place, key in enumerate(keys[: len(categories)]) if spellings[key] == 1}
-    pairs = zip(texts, keys[len(categories) :], strict=True)
-    return np.array([places.get(text, folded.get(key, -1)) for text, key in pairs], np.int32)
 
 
 def list_input_names(columns: Sequence[Column]) -> list[str]:
@@ -224,7 +229,7 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
     or has an extremely large number.
     """
     if column.missing.all():
-        return _Fault("has no value")
+        return _Fault("has no value", has_texts=False)
     if column.kind == "texts":
         return None
     if len(strange := np.flatnonzero(column.numbers.strange)):
@@ -243,7 +248,7 @@ def _find_fault(table: Table, name: str, column: ParsedColumn) -> _Fault | None:
         )
     if (enormous := (column.values > _LARGEST) | (column.values < -_LARGEST)).any():
         reason = f"holds {_quote_cell(table, name, int(enormous.argmax()))}, which is beyond {_LARGEST:g}"
-        return _Fault(reason, "correct this number, or leave it empty if it is missing")
+        return _Fault(reason, "correct this number, or leave it empty if it is missing", has_texts=False)
     return None
 
 
@@ -266,9 +271,12 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
     if column.missing.any() and not column.missing.all():
         first = int(column.missing.argmax())
         sign = f" ({text!r})" if (text := table.texts(name)[first]) else ""
+        remedy = ", or name their class if they have one" if column.kind == "texts" else ""
+        if column.sentinels:
+            remedy = f", or use --keep_columns={quote(name)} if the number is real"
         raise InputError(
             f"{table.path}: {name!r} is missing{sign} in {format_count(column.missing.sum(), 'row')}, beginning with "
-            f"{table.at(first)}; remove these rows"
+            f"{table.at(first)}; remove these rows{remedy}"
         )
     if fault := _find_fault(table, name, column):
         raise InputError(f"{table.path}: column {name!r} {fault.reason}; {fault.remedy or 'choose another target'}")
@@ -305,7 +313,7 @@ def read_owners(table: Table, name: str) -> tuple[np.ndarray | None, tuple[str, 
         )
     owners, place = np.unique(numbers.values, return_inverse=True)
     # The files 1.1.csv and 1.10.csv are two devices, and long identifiers differ beyond the precision of a number.
-    merged = len(owners) < len(texts) and (not name or np.abs(owners).max() >= 2**53)
+    merged = len(owners) < len(texts) and (not name or np.abs(owners).max() >= 2**53 or differ_in_zeros(texts))
     if (numbers.strange | numbers.missing).any() or merged:
         owners, place = np.unique(texts, return_inverse=True)
     return place[codes], tuple(f"{value:.16g}" if isinstance(value, float) else str(value) for value in owners)

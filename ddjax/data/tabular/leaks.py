@@ -38,7 +38,10 @@ def numbers_the_rows(column: ParsedColumn, rows: int) -> bool:
         return False
     # Fewer than one in a thousand samples of measurements would lack equal values in so small a range.
     is_dense = len(values) ** 2 > 14 * (np.ptp(values) + 1)
-    return bool(is_dense and (np.mean(np.diff(values) == 1) > 0.98 or np.diff(np.sort(values)).all()))
+    if not is_dense:
+        return False
+    differs = np.diff(np.sort(values)) > 0  # unlike a counter that restarts
+    return bool(differs.all() or min(differs.mean(), np.mean(np.diff(values) == 1)) > 0.98)
 
 
 def find_target_leaks(inputs: Mapping[str, ParsedColumn], target: ParsedColumn, labels: np.ndarray | None) -> list[str]:

@@ -13,6 +13,7 @@ from ddjax.data.tabular.table import (
     is_string,
     match_ignoring_case,
     name_by_position,
+    number_name,
     parse_column_names,
 )
 from ddjax.errors import InputError
@@ -69,6 +70,8 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
         target = find_target_column(options.target_column, names)
     else:
         target = find("column", options.target_column, optional=True)
+    if target == options.target_column and number_name(target, 2) in names and not options.new:
+        raise InputError(f"{path}: two columns are named {target!r}; give the position of the target, or rename one")
     owner = find("owner column", options.owner_key, options.unlabeled or options.new)
     source = find("--input_key", options.input_key, False)
     requested = parse_column_names(options.ignore_columns, names)

@@ -1,5 +1,6 @@
 """An Arrow table that records the file, the line and the device of each row."""
 
+import collections
 import itertools
 import json
 import re
@@ -113,6 +114,12 @@ class Table(NamedTuple):
             return "arrays"
         return "values" if not depth or (depth == 1 and is_string(inner)) else "other"
 
+    def declares_categories(self, name: str) -> bool:
+        """Return whether the type of a column lists its categories, as `pandas.Categorical` and `ClassLabel` do."""
+        import pyarrow as pa
+
+        return name in self.classes or pa.types.is_dictionary(self.data.field(name).type)
+
     def texts(self, name: str, class_names: bool = True) -> list[str]:
         """Return the text of each row of a column; see `encode`."""
         return self.encode(name, class_names).tolist()
@@ -198,20 +205,18 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
     Args:
       path: source of the rows, for error messages.
       data: the columns, with the metadata in which Hugging Face `datasets` stores class names.
-      ignore_columns: names of unused columns, joined by `+`; all other column names must be unique.
-
-    Raises:
-      InputError: two columns have the same name.
+      ignore_columns: names of unused columns, joined by `+`; any other name that is repeated gets `number_name`.
     """
     written = [clean_text(name) for name in data.column_names]
     names = [name or f"column {place}" for place, name in enumerate(written, 1)]
     ignored = parse_column_names(ignore_columns, names)
+    counts = collections.Counter[str]()
     places = dict[str, int]()
     for place, name in enumerate(names):
-        if (first := places.setdefault(name, place)) != place and name not in ignored:
-            raise InputError(
-                f"{path}: columns {first + 1} and {place + 1} are both named {name!r}; rename or remove one"
-            )
+        counts[name] += 1
+        if name in places and name not in ignored:
+            names[place] = number_name(name, counts[name])
+        places.setdefault(names[place], place)
     marks = json.loads((data.schema.metadata or {}).get(b"huggingface", b"{}"))
     classes = {
         clean_text(name): tuple(feature["names"])
@@ -221,6 +226,11 @@ def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
     unnamed = frozenset(name for name, place in places.items() if is_unnamed(written[place]))
     part = Part(path, np.arange(len(data)), columns=frozenset(places))
     return Table(path, data.rename_columns(names).select([*places.values()]), (part,), frozenset(), unnamed, classes)
+
+
+def number_name(name: str, occurrence: int) -> str:
+    """Return the name of a column whose name in the header occurs for the second time, or a later one."""
+    return f"{name} ({occurrence})"
 
 
 def is_unnamed(name: str) -> bool:

@@ -89,7 +89,7 @@ def score_new_devices(
         total, examples, _ = score_local_test_sets(
             partial(newcomers.predict, models), count, *(problem.new_devices or ())
         )
-        return (total / examples).mean()
+        return jnp.nanmean(total / examples)  # a device may have had only copies of training examples
 
     with jax.set_mesh(simulation.mesh):
         options = strategies.one_shot_compiler_options(sharding.mesh_platform())

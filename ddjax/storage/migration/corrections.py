@@ -307,6 +307,13 @@ def _holds_out_copies(run: _Run) -> bool:
     return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
 
 
+def _tests_on_copies(run: _Run) -> bool:
+    has_copies = (run.data.get("duplicates") or 0) > 1 or _has_note(run, "copies of an example")
+    if not (has_copies and (run["new_devices"] or run["audit"])):
+        return False
+    return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
+
+
 def _reveals_private_examples(run: _Run) -> bool:
     """Return whether a run with differential privacy took its preprocessing or its reference set from devices."""
     if not (run["epsilon"] or run["client_epsilon"]):
@@ -754,4 +761,5 @@ _CORRECTIONS = (
         "devices of one architecture started from different weights, unlike those of the authors' code",
         lambda run: run.algorithm in (*_SENDS_CLASS_MEANS, "fml", "lg_fedavg") and not run["weights"],
     ),
+    Correction(14, "copies of training examples reached the new devices or the audit", _tests_on_copies),
 )

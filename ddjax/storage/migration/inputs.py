@@ -30,6 +30,7 @@ from ddjax.storage.stored_settings import list_requested_flags
 
 _SOURCES = "dataset", "target_column", "partition", "reference_dataset", "topology"
 _DEFECTS = re.compile("number the rows|unique identifiers|only in capitalization|far from all other numbers")
+_GUESSES = re.compile("read with|counts as missing|are predicted as numbers|identifies the rows")
 
 
 def list_file_digests(config: Mapping[str, Any]) -> dict[str, str]:
@@ -103,9 +104,12 @@ def _may_be_misread(config: Mapping[str, Any]) -> bool:
 
 
 def _has_noted_defects(config: Mapping[str, Any]) -> bool:
-    """Return whether a run of 0.12 or earlier has noted copies, identifiers, spellings or sentinels in its data."""
+    """Return whether an earlier run has noted a defect of its data, or a guess, that is now treated differently."""
     data = config["data"]
-    return config["revision"] <= 12 and bool(data.get("duplicates") or _DEFECTS.search(" ".join(data.get("notes", ()))))
+    notes = " ".join([*data.get("notes", ()), *(column.get("why", "") for column in data.get("columns", ()))])
+    if config["revision"] <= 12 and (data.get("duplicates") or _DEFECTS.search(notes)):
+        return True
+    return config["revision"] <= 13 and bool(_GUESSES.search(notes))
 
 
 def examine_dataset(config: Mapping[str, Any], has_defect: Callable[[Dataset], bool]) -> bool:
