@@ -201,7 +201,7 @@ def _from_columns(table: Table, rows: int, roles: Roles, options: ReadOptions, n
     if has_classes and target in parsed and parsed[target].kind != "texts":
         verbatim.add(target)
     written = parsed
-    parsed, cleaning_notes = clean_columns(written, verbatim)
+    parsed, cleaning_notes = clean_columns(path, written, verbatim)
     if options.is_private and not options.unlabeled:
         refuse_guesses(table, written, parsed, roles)
         parsed = share_decimal_sign(table, parsed)

@@ -114,7 +114,9 @@ def gather_copies(order: np.ndarray, originals: np.ndarray | None, size: int) ->
         free -= int(sizes[batch].sum())
     if free == size:
         return order, size
-    return order[np.argsort(~is_chosen[originals[order]], kind="stable")], size - free
+    groups = originals[order]
+    places = np.argsort(~is_chosen[groups], kind="stable")
+    return order[places], size - free
 
 
 def have_copy_among(rows: np.ndarray, candidates: np.ndarray, originals: np.ndarray) -> np.ndarray:

@@ -240,7 +240,9 @@ def _measure_label_skew(problem: Problem) -> float | None:
         return None
     counts = np.asarray(problem.private_counts)
     indices = np.asarray(problem.private_indices)
-    held = labels[indices[np.arange(indices.shape[1]) < counts[:, None]]]
+    is_held = np.arange(indices.shape[1]) < counts[:, None]
+    rows = indices[is_held]
+    held = labels[rows]
     devices = np.repeat(np.arange(len(counts)), counts)
     histograms = sparse.coo_array((np.ones(len(held)), (devices, held))).tocsr()
     return float(np.mean(histograms.max(axis=1).toarray().ravel() / counts))

@@ -45,6 +45,7 @@ from ddjax.data.public import PublicRows, check_shapes, fit_table, select_basis,
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
 from ddjax.data.sparse import MATRIX
+from ddjax.data.tabular.encoding import list_input_names
 from ddjax.errors import InputError, warn_user
 from ddjax.learning.tasks import infer_task
 from ddjax.networks import as_network
@@ -381,9 +382,10 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
             metadata["typical"] = describe_typical(public.x_train[:999], x_scaling, has_names)
     copied = None if options.reference_dataset is None else unlabeled
     if x_scaling and sampled is not None:
-        refuse_other_scale(sampled, dataset.x_test[test[:999]], "the test set")
+        names = list_input_names(dataset.columns)
+        refuse_other_scale(sampled, dataset.x_test[test[:999]], "the test set", names)
         if copied is not None:
-            refuse_other_scale(sampled, copied[:999], "the --reference_dataset")
+            refuse_other_scale(sampled, copied[:999], "the --reference_dataset", names)
     notes = [*collect_notes(dataset, problem, rows, x_scaling, sampled, copied)]
     notes += (*file_notes, *lost_notes)
     if copied is not None:

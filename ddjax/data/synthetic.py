@@ -133,7 +133,9 @@ def _draw_examples(
         blocks = zip(range(0, train, BLOCK), inputs(copy.deepcopy(unused)), strict=False)
         return (x[: train - start].astype(dtype) for start, x in blocks)
 
-    first = 0 if jax.process_count() == 1 else train  # the first input to keep
+    # `process_count` alone would claim the accelerators in a process that only plans runs.
+    has_peers = jax.distributed.is_initialized() and jax.process_count() > 1
+    first = train if has_peers else 0  # the first input to keep
     inputs_here = np.empty((len(owner) - first, dimensions), dtype)
     targets = []
     for start, x in zip(starts, inputs(rng), strict=True):

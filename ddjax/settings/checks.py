@@ -10,7 +10,7 @@ from ddjax.learning.optimizers import has_own_learning_rate
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.settings.added import check_parameter_name
 from ddjax.settings.conditions import BINDING, escapes_condition
-from ddjax.settings.fields import FLAG_NAMES, Field, builtin_fields
+from ddjax.settings.fields import FLAG_NAMES, Field, Role, builtin_fields
 from ddjax.settings.measurements import measurement_conflicts
 from ddjax.settings.parameters import (
     list_entry_fields,
@@ -19,7 +19,7 @@ from ddjax.settings.parameters import (
     select_parameters,
     setting_fields,
 )
-from ddjax.settings.record import DEFAULTS, IMPLIED, REQUESTED, Record
+from ddjax.settings.record import DEFAULTS, IMPLIED, REQUESTED, Origin, Record
 from ddjax.settings.settings import Settings, select_fields
 from ddjax.settings.usage import CHOOSING, NAMING, OF_METHODS, describe_setting_users, is_timed, select_entry
 
@@ -53,6 +53,16 @@ def describe_idle_settings(settings: Record, dropped: Collection[str]) -> Iterat
     for name in list_ignored(settings, dropped):
         if name in fields and fields[name].idle_warning:
             yield f"--{name} has no effect on {settings.algorithm}: {fields[name].idle_warning}"
+
+
+def describe_replaced_zeros(settings: Record, present: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each hyperparameter that the user gave (`present`) as 0, and that has another value."""
+    used = settings.list_used().decisions
+    for name, field in builtin_fields(settings).items():
+        if field.role is Role.HYPERPARAMETER and name in present and name in used:
+            value, origin, _ = used[name]
+            if value and origin in (*IMPLIED, Origin.PREFERRED):
+                yield f"--{name}=0 stands for {value} in {settings.algorithm}, not for zero"
 
 
 def unused_settings(settings: Record, names: Collection[str]) -> list[str]:

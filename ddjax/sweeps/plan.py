@@ -305,7 +305,8 @@ def _expand_grids(
                 with share_results(datasets):
                     settings = decide_run(values)
                 if conditions := {name: getattr(settings, name) for name in unmet_conditions(settings)}:
-                    settings = dataclasses.replace(settings, **dict.fromkeys(conditions))
+                    cleared: dict[str, Any] = dict.fromkeys(conditions)
+                    settings = dataclasses.replace(settings, **cleared)
                     settings = drop_unused_settings(settings, values)  # such as `delta`
                 if grid.lists:
                     used.append(used_values(settings))

@@ -37,7 +37,7 @@ from ddjax.experiments.runner import (
     UndefinedScoreWarner,
 )
 from ddjax.experiments.weaknesses import describe_weaknesses
-from ddjax.settings.checks import describe_idle_settings
+from ddjax.settings.checks import describe_idle_settings, describe_replaced_zeros
 from ddjax.settings.record import DEFAULTS, Record
 from ddjax.settings.request import GivenSettings
 from ddjax.storage.mirror import Mirror, open_mirror
@@ -252,7 +252,9 @@ def _train(
         reason = "" if resume else ", because the run had no checkpoint"
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
-    for warning in (*describe_idle_settings(settings, request.present), *describe_weaknesses(experiment)):
+    idle = describe_idle_settings(settings, request.present)
+    zeros = describe_replaced_zeros(experiment.settings, request.present)
+    for warning in (*idle, *zeros, *describe_weaknesses(experiment)):
         caller.warn(warning)
 
     path = folder.path if folder else None

@@ -58,7 +58,8 @@ def run(function, mixer=None, problem=None, population=None, rounds=1, **attribu
 def test_a_rule_equals_the_built_in_algorithm_in_every_column(function, algorithm, settings):
     settings = RUN | settings | {"verbose": False}
     got = ddjax.train(**settings, consensus=ddjax.consensus_rule(function), mixing="server")
-    expected = ddjax.train(**settings, algorithm=algorithm, distillation_epochs=3)
+    sharpening = {"sharpening_temperature": 0.1} if algorithm == "ds_fl" else {}
+    expected = ddjax.train(**settings, algorithm=algorithm, distillation_epochs=3, **sharpening)
     close(got.variables(3), expected.variables(3))
     numbers = [table.select_dtypes("number").iloc[:, :-2] for table in (got.metrics, expected.metrics)]
     assert "distillation_loss" in numbers[0]

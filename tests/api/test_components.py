@@ -170,7 +170,7 @@ def test_a_zero_that_stands_for_another_number_is_named():
     with pytest.warns(UserWarning, match="not for zero") as warned:
         train(algorithm="fedsam", learning_rate=0, sam_radius=0, weight_decay=0, rounds=0)
     assert sorted(str(warning.message) for warning in warned) == [
-        "learning_rate=0 stands for an automatic value in fedsam, not for zero",
+        "learning_rate=0 stands for 0.05 in fedsam, not for zero",
         "sam_radius=0 stands for 0.1 in fedsam, not for zero",
     ]
 

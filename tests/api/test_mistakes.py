@@ -7,13 +7,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from testlib.records import plain_record
+from testlib.records import decide_record
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, Parameters, Variant, Weights, build_fedavg
 from ddjax.algorithms.fedavg import FEDERATED
 from ddjax.experiments import add_setting, build
 from ddjax.learning import LossTerm
+from ddjax.settings.checks import check_settings
 
 SMALL = {"algorithm": "mine", "devices": 3, "models": "linear", "rounds": 2}
 CALLS = [0]
@@ -179,9 +180,7 @@ def test_recommended_settings_fill_only_what_the_user_leaves_open():
     assert not table["weight_decay"].any()
     assert ddjax.train(**options | {"rounds": 1}, algorithm="fedavg", local_steps=1).summary["device_steps"] == 3
     for name in ALGORITHMS.own:
-        ddjax.settings.resolution.check_settings(
-            ddjax.experiments.construction.recommended.apply_recommended(plain_record(algorithm=name, recommended=True))
-        )
+        check_settings(decide_record(algorithm=name, recommended=True))
 
 
 def test_an_entry_and_its_function_must_agree_on_the_settings():

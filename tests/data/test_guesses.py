@@ -78,7 +78,7 @@ def test_whole_numbers_are_classes_only_if_they_are_no_quantity(read, targets, c
     [
         ({"y": [0, 1, 2] * 8 + [-1]}, "has the label -1 in 16 examples"),
         ({"y": ["flood", "scan", ""]}, "name their class"),
-        ({"y": [*range(20, 40), 999]}, "--keep_columns=y if the number is real"),
+        ({"y": [*range(20, 40), 999]}, "--keep_columns=y if it is a real quantity"),
         ({"value": ["03/25/55", "11/30/92"]}, "may be in 1955 or 2055"),
     ],
 )
@@ -123,10 +123,17 @@ def test_rows_of_a_csv_file_are_neither_lost_nor_needlessly_refused(tmp_path):
 @pytest.mark.parametrize("factor", [255, 1 / 255])
 def test_a_set_on_another_scale_is_refused(shape, factor):
     x = RNG.random((ROWS, *shape))
-    with pytest.raises(ddjax.InputError, match=r"the test set are about 2.. times as"):
+    with pytest.raises(ddjax.InputError, match=r"the test set are about (2..|0.00[34].*) times"):
         ddjax.make_problem((x[:300], COIN[:300], factor * x[300:], COIN[300:]), NETWORK)
-    with pytest.raises(ddjax.InputError, match=r"the --reference_dataset are about 2.. times as"):
+    with pytest.raises(ddjax.InputError, match=r"the --reference_dataset are about (2..|0.00[34].*) times"):
         ddjax.make_problem((x, COIN), NETWORK, reference_dataset=load_dataset((factor * x, COIN)))
+
+
+def test_one_column_in_other_units_is_named():
+    table = pd.DataFrame({"noise": NOISE, "height": 1.7 + 0.1 * NOISE[::-1], "y": COIN})
+    data = {"train": table[:300], "test": table[300:].assign(height=100 * table["height"])}
+    with pytest.raises(ddjax.InputError, match=r"the column 'height' of the test set are about (99.*|10.) times"):
+        ddjax.make_problem(load_dataset(data, target_column="y"), NETWORK)
 
 
 @pytest.mark.parametrize("seed", range(20))

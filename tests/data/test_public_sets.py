@@ -81,7 +81,7 @@ def test_every_further_table_has_the_same_checks(role):
     settings = TINY | {"dataset": pd.concat(make_table(500, 0), axis=1), "target_column": "outcome"}
     with pytest.raises(ddjax.InputError, match="column 'age': -999 is in 40 rows"):
         build(**settings, **{role: table.assign(age=table["age"].mask(table.index % 5 == 0, -999)).join(labels)})
-    experiment = build(**settings, **{role: table.assign(age=365 * table["age"]).join(labels)})
+    experiment = build(**settings, **{role: table.assign(age=12 * table["age"]).join(labels)})
     assert "check their units" in describe_doubts(experiment)
     assert "'age'" in describe_doubts(experiment)
 

@@ -13,7 +13,6 @@ from testlib.commands import cells, one_line, sweep
 import ddjax
 from ddjax.api.translation import read_keywords
 from ddjax.cli.flags import parse_command_line
-from ddjax.experiments.construction import preferences
 from ddjax.models import parse_models
 from ddjax.settings.request import read_with_presets
 from ddjax.storage.migration import presets as stored_presets
@@ -119,7 +118,7 @@ def test_a_packaged_file_has_the_runs_that_it_had_with_zip(name):
 
     kept = {run for run in names({}) if not run.startswith("student_distillation")}  # which is a later addition
     earlier = json.loads(Path(stored_presets.__file__).with_name("earlier_presets.json").read_text("utf-8"))
-    assert kept == names(earlier["ff833ea3"] | {preferences.PRESET: False})
+    assert kept == names(earlier["ff833ea3"])
 
 
 def test_shares_of_models_follow_the_largest_remainder():
@@ -136,7 +135,7 @@ def test_labels_reach_tables_and_legends_and_may_change_in_a_stored_sweep(tmp_pa
         grid = [{"learning_rate": [0, 0.5]}, {"learning_rate": 0.25, "label": label}]
         report = ddjax.report(ddjax.sweep(**TINY, algorithm="dsgd", grid=grid, output_dir=tmp_path))
     rows = report.table().index.tolist()
-    assert rows == ["D-SGD, learning rate = auto", "D-SGD, learning rate = 0.5", f"{label}, learning rate = 0.25"]
+    assert rows == ["D-SGD, learning rate = 0.05", "D-SGD, learning rate = 0.5", f"{label}, learning rate = 0.25"]
     assert len([*tmp_path.glob("cells/*")]) == 3
 
 

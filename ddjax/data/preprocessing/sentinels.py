@@ -74,12 +74,14 @@ def describe_sentinels(place: str, sentinels: list[Sentinel], shape: tuple[int, 
     """Yield a sentence on each different value among the `sentinels` of an array."""
     for value in dict.fromkeys(item.value for item in sentinels):
         columns = {item.column: item.occurrences for item in sentinels if item.value == value}
+        count = sum(columns.values())
         where = "rows" if len(shape) <= 2 and len(columns) == 1 else "entries"
+        where = "row" if count == 1 else where
         if len(shape) == 2 and shape[1] > 1:
             first = f"column [:, {min(columns)}]"
             where += f" of {first}" if len(columns) == 1 else f" of {len(columns)} columns, from {first}"
         yield (
-            f"{place}: {value:g} is in {sum(columns.values())} {where}, far from all other numbers; if it means that a "
+            f"{place}: {value:g} is in {count} {where}, far from all other numbers; if it means that a "
             f"value is missing, {remedy}"
         )
 

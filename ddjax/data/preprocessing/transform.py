@@ -264,7 +264,7 @@ class Preprocessing(NamedTuple):
         used = self._find_columns(table, [column.name for column in columns])
         columns = [column._replace(name=name) for column, name in zip(columns, used, strict=True)]
         verbatim = parse_column_names(options.keep_columns, table.names)
-        parsed, notes = clean_columns(parse_as_trained(table, columns), verbatim, columns)
+        parsed, notes = clean_columns(table.path, parse_as_trained(table, columns), verbatim, columns)
         x, missing, category_notes = encode_columns(table, parsed, columns, np.arange(table.rows))
         notes += category_notes
         trained = {column.name.casefold() for column in self.columns} | {options.target_column.strip().casefold()}

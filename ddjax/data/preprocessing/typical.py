@@ -1,5 +1,6 @@
 """What is typical of the training inputs, and the comparison with it of a reference set, a test set or new examples."""
 
+import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -50,25 +51,40 @@ def compare_with_typical(x: np.ndarray, typical: Mapping[str, Any], names: Seque
         yield "the inputs lie far from the training inputs; check that both have the same scale"
 
 
-def refuse_other_scale(training: np.ndarray, x: np.ndarray, name: str) -> None:
-    """Raise `InputError` if most features of `x` `[M, …]` are far larger or smaller than in the `training` inputs."""
+def refuse_other_scale(training: np.ndarray, x: np.ndarray, name: str, columns: Sequence[str]) -> None:
+    """Raise `InputError` if the inputs `x` `[M, …]` of the set `name` have other units than the `training` inputs.
+
+    Either most features are far larger or smaller, or one is and does not overlap with its training values. `columns`
+    names the column from which each feature stems, and is empty unless the data are a table.
+    """
     if min(len(training), len(x)) < _ENOUGH_ROWS:
         return
-    with np.errstate(invalid="ignore"):
-        ratios = _measure_magnitudes(x) - _measure_magnitudes(training)
-    ratios = ratios[np.isfinite(ratios)]
-    ratio = np.exp(np.median(ratios)) if len(ratios) else 1
-    if (factor := max(ratio, 1 / ratio)) > _OTHER_SCALE:
+    sizes = [_measure_magnitudes(training), _measure_magnitudes(x)]
+    logarithms = np.ma.filled(sizes[1].mean(0) - sizes[0].mean(0), np.nan)
+    is_far = np.abs(logarithms) > np.log(_OTHER_SCALE)
+    subject = "the inputs"
+    if 2 * is_far.sum() <= np.isfinite(logarithms).sum():
+        for place in np.flatnonzero(is_far):
+            is_far[place] = bool(columns) and _lie_apart(*(part[:, place].compressed() for part in sizes))
+        subject = f"the values in {format_columns([*itertools.compress(columns, is_far)])}"
+    if is_far.any():
         raise InputError(
-            f"the inputs of {name} are about {factor:.3g} times as {'large' if ratio > 1 else 'small'} as the "
-            "training inputs; scale both in the same way"
+            f"{subject} of {name} are about {np.exp(np.median(logarithms[is_far])):.3g} times those of the training "
+            "examples; scale both in the same way"
         )
 
 
-def _measure_magnitudes(x: np.ndarray) -> np.ndarray:
-    """Return the mean logarithm of the nonzero magnitudes in each column of `[M, P]`, or in all of any other array."""
-    sizes = np.abs(_take_sample(x)).reshape(-1, x.shape[1] if x.ndim == 2 else 1)
-    return np.log(np.where(sizes > 0, sizes, 1)).sum(0) / np.count_nonzero(sizes, 0)
+def _measure_magnitudes(x: np.ndarray) -> np.ma.MaskedArray:
+    """Return the logarithms of nonzero magnitudes: by column for `[M, P]`, and in one column for any other array."""
+    return np.ma.log(np.abs(_take_sample(x)).reshape(-1, x.shape[1] if x.ndim == 2 else 1))
+
+
+def _lie_apart(first: np.ndarray, second: np.ndarray) -> bool:
+    """Return whether two samples are large enough, and overlap only in their outer tenths."""
+    if min(len(first), len(second)) < _ENOUGH_ROWS:
+        return False
+    lows, highs = np.transpose([np.quantile(sample, (0.1, 0.9)) for sample in (first, second)])
+    return bool(lows.max() > highs.min())
 
 
 def _take_sample(x: np.ndarray) -> np.ndarray:

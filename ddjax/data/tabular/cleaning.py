@@ -17,11 +17,12 @@ _FEWEST_MEASUREMENTS = 10  # different numbers; among fewer, such as the prices 
 
 
 def clean_columns(
-    parsed: Mapping[str, ParsedColumn], verbatim: Collection[str], trained: Sequence[Column] = ()
+    path: str, parsed: Mapping[str, ParsedColumn], verbatim: Collection[str], trained: Sequence[Column] = ()
 ) -> tuple[dict[str, ParsedColumn], list[str]]:
     """Unify spellings, and make infinities and numbers such as −999 missing; also return notes for the user.
 
     Args:
+      path: name of the table in error messages.
       parsed: the columns.
       verbatim: names of the columns whose texts and finite numbers stay as they are.
       trained: for new rows, the columns of the training table; only their sentinels are then missing.
@@ -47,7 +48,8 @@ def clean_columns(
             marks = marks_of.get(name, set())
             doubtful = [item for item in sentinels.get(name, ()) if item.value not in marks]
             if new_codes := [item for item in doubtful if item.is_usual_code]:
-                raise InputError(next(describe_sentinels(f"column {name!r}", new_codes, (), "leave it empty")))
+                advice = f"leave it empty, and otherwise train with --keep_columns={quote(name)}"
+                raise InputError(next(describe_sentinels(f"{path}: column {name!r}", new_codes, (), advice)))
             notes += describe_sentinels(f"column {name!r}", doubtful, (), "leave it empty")
             values = column.numbers.values
             for mark in (*sorted(marks), np.inf):

@@ -273,7 +273,8 @@ def read_target(table: Table, name: str, column: ParsedColumn) -> np.ndarray:
         sign = f" ({text!r})" if (text := table.texts(name)[first]) else ""
         remedy = ", or name their class if they have one" if column.kind == "texts" else ""
         if column.sentinels:
-            remedy = f", or use --keep_columns={quote(name)} if the number is real"
+            remedy = ", or use --task=classification if it is a class"
+            remedy += f", or --keep_columns={quote(name)} if it is a real quantity"
         raise InputError(
             f"{table.path}: {name!r} is missing{sign} in {format_count(column.missing.sum(), 'row')}, beginning with "
             f"{table.at(first)}; remove these rows{remedy}"

@@ -1,7 +1,7 @@
 """Columns under differential privacy, where no guess may depend on one protected row.
 
-If one row could tip a guess, the table is refused. Of two tables that differ in one row, either one is refused, or both
-get the same record of their columns. `data.public` then takes categories, medians and scales from public rows.
+If one row could change a guess, the table is refused. Two tables that differ in one row therefore get the same record
+of their columns, unless one is refused. `data.public` then takes categories, medians and scales from public rows.
 """
 
 import itertools
@@ -18,31 +18,30 @@ from ddjax.data.texts import read_numbers
 from ddjax.errors import InputError
 from ddjax.text.commands import quote
 
-_NO_GUESS = "but with differential privacy, no protected row may decide how a table is read"
+_NO_GUESS = "with differential privacy, no protected row may decide how a table is read"
 
 
 def refuse_guesses(
     table: Table, written: Mapping[str, ParsedColumn], cleaned: Mapping[str, ParsedColumn], roles: Roles
 ) -> None:
     """Raise `InputError` if ddjax has guessed what a column means; `cleaned` is the result of `clean_columns`."""
+    guesses = {}
     for name in table.names:
-        if name in roles.verbatim:
-            continue
         if roles.ignored.get(name) == explain_identifiers(name):
-            guess = "seems to identify the rows", f"use --ignore_columns={quote(name)}"
-        elif name not in cleaned:
+            guesses[name] = "seems to identify the rows (if so, name it in --ignore_columns)"
+        elif name in roles.verbatim or name not in cleaned:
             continue
         elif cleaned[name].sentinels:
-            guess = f"seems to mark missing values by {cleaned[name].sentinels[0]:g}", "leave these cells empty"
+            guesses[name] = f"seems to mark missing values by {cleaned[name].sentinels[0]:g} (if so, leave them empty)"
         elif len(cleaned[name].texts.distinct) < len(written[name].texts.distinct):
-            guess = "seems to spell a value in several ways", "use one spelling"
+            guesses[name] = "seems to spell a value in several ways (if so, use one spelling)"
         elif _is_nearly_numeric(written[name]):
-            guess = "holds numbers in several forms", "write all of them in one form"
-        else:
-            continue
+            guesses[name] = "may hold categories or numbers (if it holds numbers, write them in one form)"
+    if guesses:
+        reasons = "; ".join(f"column {name!r} {guess}" for name, guess in guesses.items())
         raise InputError(
-            f"{table.path}: column {name!r} {guess[0]}, {_NO_GUESS}; {guess[1]}, or take the column as it is written "
-            f"with --keep_columns={quote('+'.join([*roles.verbatim, name]))}"
+            f"{table.path}: {_NO_GUESS}, but {reasons}; to take the values as they are written, use "
+            f"--keep_columns={quote('+'.join([*roles.verbatim, *guesses]))}"
         )
 
 
@@ -57,7 +56,7 @@ def _is_nearly_numeric(column: ParsedColumn) -> bool:
 def refuse_guessed_regression(path: str, targets: np.ndarray) -> None:
     """Raise `InputError` if the regression `targets` have so few values that one row could make them classes."""
     if len(np.unique(targets)) <= MOST_LABELS + 1:
-        raise InputError(f"{path}: the targets may be classes or numbers, {_NO_GUESS}; give --task")
+        raise InputError(f"{path}: {_NO_GUESS}, but the targets may be classes or numbers; give --task")
 
 
 def share_decimal_sign(table: Table, parsed: Mapping[str, ParsedColumn]) -> dict[str, ParsedColumn]:
@@ -69,6 +68,6 @@ def share_decimal_sign(table: Table, parsed: Mapping[str, ParsedColumn]) -> dict
     names = [name for name, x in parsed.items() if x.numbers.decimal == "," and is_string(table.data[name].type)]
     counts = {name: len([*itertools.islice(iterate_marked(table.data[name]), 2)]) for name in names}
     if max(counts.values(), default=0) == 1:
-        raise InputError(f"{table.path}: only one row has a decimal comma, {_NO_GUESS}; write decimal points")
+        raise InputError(f"{table.path}: {_NO_GUESS}, but only one row has a decimal comma; write decimal points")
     sign = "," if any(counts.values()) else ""
     return {name: column._replace(numbers=column.numbers._replace(decimal=sign)) for name, column in parsed.items()}

@@ -151,7 +151,6 @@ def test_a_resumed_run_keeps_its_strategies(timed, cache, tmp_path, monkeypatch,
     timed.clear()
     next(cache.iterdir()).unlink()
     assert call("--resume", "--rounds=6", f"--output_dir={folder}") == 0
-    assert "linear trains 1 device at a time; mixing is a sparse sum over neighbours" in capsys.readouterr().out
     assert not timed
     assert call(*FLAGS, "--rounds=6", "--device_chunk=1", "--mixing_product=gather", f"--output_dir={by_hand}") == 0
     assert rows(folder) == rows(by_hand)

@@ -40,9 +40,9 @@ def test_operations_are_those_of_the_matrix_products(tmp_path, monkeypatch):
     assert step_of(reference, "--algorithm=student_distillation") == (16 * 2 * linear, (2 + 1 + 40 + 4) * 20 * linear)
     assert step_of(reference, "--algorithm=feddf") == (16 * 2 * linear, 0)  # the server distills
     assert step_of(reference, "--proxy=linear") == (2 * 36 * 2 * linear, 0)
-    fedmd = step_of(reference, "--algorithm=fedmd", "--distillation_epochs=3")
+    fedmd = step_of(reference, "--algorithm=fedmd", "--local_steps=1", "--distillation_epochs=3")
     assert fedmd == (16 * 2 * linear, 20 * linear + 3 * 20 * 2 * linear)
-    assert step_of("--algorithm=fedct", "--reference_size=50") == (32 * 2 * linear, 50 * linear)
+    assert step_of("--algorithm=fedct", "--local_steps=1", "--reference_size=50") == (32 * 2 * linear, 50 * linear)
     first, second = 2 * 64 * 128, 2 * 128 * 10
     assert step_of("--algorithm=local", "--models=mlp")[0] == pytest.approx(16 * (2 * first + 3 * second), rel=1e-6)
     steps = 2 * first + 3 * second, 3 * (first + 2 * second)  # of the first layer, and of the last one

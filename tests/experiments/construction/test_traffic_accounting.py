@@ -59,7 +59,7 @@ def test_each_exchange_has_the_defaults_of_its_quantity():
     assert "compressed by top_k:0.1;" in decisions
     assert "compressed by top_k:0.01;" in parameters
     values = built.simulation.hyperparameters
-    step, parameter_step = (float(mixer["choco_step_size"]) for mixer in (values, values["parameter_mixer"]))
+    step, parameter_step = (float(values[name]) for name in ("choco_step_size", "parameter_choco_step_size"))
     # Top-k keeps δ = 1 − (1 − k/P)³ of a uniform message. A ring gets 4δ/3, and a quarter more for a tiny k.
     assert (step, parameter_step) == pytest.approx((4 / 3 * 0.271, 5 / 3 * 0.0297), rel=0.1)
     by_hand = ddjax.distillation(
@@ -68,6 +68,7 @@ def test_each_exchange_has_the_defaults_of_its_quantity():
         reference_batch_size=64,
         consensus="tracking",
         parameters_every=2,
+        draws_per_example=built.settings.draws_per_example,
         parameter_mixer=ddjax.choco(compressor("top_k:0.01"), parameter_step),
     )
     found = []
@@ -78,7 +79,7 @@ def test_each_exchange_has_the_defaults_of_its_quantity():
     close(*found)
     one = build(settings(*flags, "--compressor=top_k:0.5", "--choco_step_size=0.2"))
     assert all("compressed by top_k:0.5;" in line for line in message_lines(one, 64))
-    assert one.simulation.hyperparameters["parameter_mixer"] == {"choco_step_size": 0.2}
+    assert one.simulation.hyperparameters["parameter_choco_step_size"] == 0.2
 
 
 def test_a_period_beyond_the_last_round_is_refused():
