@@ -85,7 +85,8 @@ def quasi_global_momentum(
         )
         network = problem.network.at_round(keys.graph, state.round)
         params, mixer_state, sent = mixer.mix(keys.mix, devices.params, state.mixer, network)
-        scale = (1 - momentum) / (rate(state.round) * phase.steps)
+        length = rate(state.round) * phase.steps
+        scale = (1 - momentum) / jnp.where(length > 0, length, jnp.inf)  # a warm-up may begin at 0
         new_momentum = jax.tree.map(
             lambda m, old, new: m + expand_like(scale, old) * (old - new), momentum_term, start, params
         )

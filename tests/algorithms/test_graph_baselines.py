@@ -109,6 +109,16 @@ def test_quasi_global_momentum_is_the_algorithm_box_in_numpy():
     run(algorithm, problem, loop, steps)
 
 
+def test_quasi_global_momentum_stands_still_at_a_learning_rate_of_zero():
+    schedule = optax.linear_schedule(0, RATE, 4)
+    population = make_learners(optimizer=optax.sgd(schedule))
+    algorithm = ddjax.quasi_global_momentum(population, ddjax.weighted_average(), learning_rate=schedule)
+    problem = small_problem()
+    key = jax.random.key(0)
+    state, _ = jax.jit(algorithm.round)(key, algorithm.init(key, problem), problem)
+    assert not any(leaf.any() for leaf in jax.tree.leaves(state.momentum))
+
+
 def test_relaysgd_is_the_algorithm_box_in_numpy():
     problem = small_problem("binary_tree")
 

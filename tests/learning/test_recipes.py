@@ -109,3 +109,10 @@ def test_the_command_trains_as_papers_do(tmp_path, capsys):
     for flag, message in refusals.items():
         assert call(*flags, flag, f"--output_dir={tmp_path / 'refused'}") == 2
         assert message in one_line(capsys)
+
+
+def test_images_with_channels_first_are_augmented_like_those_with_channels_last():
+    augment = with_augmentation(GROUP.learner, "crop:2+flip").augment
+    key = jax.random.key(0)
+    images = jax.random.normal(key, (16, 8, 6, 3))
+    np.testing.assert_array_equal(augment(key, jnp.moveaxis(images, 3, 1)), jnp.moveaxis(augment(key, images), 3, 1))

@@ -314,6 +314,11 @@ def _tests_on_copies(run: _Run) -> bool:
     return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
 
 
+def _augments_channels_first(run: _Run) -> bool:
+    shape = run.inputs.get("shape", ())
+    return bool(run["augment"]) and len(shape) == 3 and shape[0] <= 4 < shape[2]
+
+
 def _reveals_private_examples(run: _Run) -> bool:
     """Return whether a run with differential privacy took its preprocessing or its reference set from devices."""
     if not (run["epsilon"] or run["client_epsilon"]):
@@ -762,4 +767,5 @@ _CORRECTIONS = (
         lambda run: run.algorithm in (*_SENDS_CLASS_MEANS, "fml", "lg_fedavg") and not run["weights"],
     ),
     Correction(14, "copies of training examples reached the new devices or the audit", _tests_on_copies),
+    Correction(14, "--augment took the channels of images for their height", _augments_channels_first),
 )
