@@ -112,9 +112,9 @@ def test_rows_of_a_csv_file_are_neither_lost_nor_needlessly_refused(tmp_path):
     lines = ["y,text", *(f'{n % 2},"this is text {n}"' for n in range(3000))]
     path = tmp_path / "a.csv"
     for last in "1," + "word " * 600_000, '1,"two\nlines",':
-        path.write_text("\n".join([*lines, last, ""]))
+        path.write_text("\n".join([*lines, last, ""]), "utf-8")
         assert len(load_dataset(path, target_column="y", needs_test_set=False).y_train) == 3001
-    path.write_text("\n".join(lines)[:-3])
+    path.write_text("\n".join(lines)[:-3], "utf-8")
     with pytest.raises(ddjax.InputError, match="line 3001 does not end with its quotation mark"):
         load_dataset(path, target_column="y")
 
