@@ -417,6 +417,7 @@ class Algorithm(NamedTuple):
       list_messages: `(problem) →` a record of each message, if the algorithm is a rule, a method or a protocol.
       rule: what the trace of a consensus rule shows; `None` for other algorithms.
       outline_method: `(problem) →` what the trace of a method shows; `None` for other algorithms.
+      list_stages: `(problem) →` what the devices of a protocol compute and send; `None` for other algorithms.
       server_model: `(state) →` the parameters of a server's own model, if that makes all predictions.
       server_options: the function `round` of `build_fedavg`, and the options that it applies.
     """
@@ -433,3 +434,4 @@ class Algorithm(NamedTuple):
     outline_method: Callable[[Problem], Any] | None = None
     server_model: Callable[[Any], PyTree] | None = None
     server_options: tuple[Callable, Any] | None = None
+    list_stages: Callable[[Problem], Any] | None = None

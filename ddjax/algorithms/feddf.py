@@ -117,7 +117,6 @@ ALGORITHMS.add(
         feddf,
         settings={name: name for name in ("reference_batch_size", "server_epochs", "server_learning_rate")},
         traits={"reference_at_server"},
-        refuses={},
         defaults={"server_learning_rate": 1e-3},
         title="FedDF",
         recommended={"local_epochs": 20},

@@ -8,6 +8,7 @@ from ddjax.algorithms.heterogeneous import (
     HETEROGENEOUS,
     SHARED,
     State,
+    compute_prototypes,
     train_participants,
     upload_class_means,
 )
@@ -66,8 +67,7 @@ def fedgh(
     def step(state: State, net: ProtocolOperations) -> dict[str, Head]:
         heads = Heads(population, net.problem, "fedgh")
         train_participants(net, heads.population)
-        means = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
-        sent = upload_class_means(net, "prototype", means)
+        sent = upload_class_means(net, "prototype", compute_prototypes(net, heads.width))
         schedule = population.batch_size, server_epochs, server_learning_rate
         head = class_means.fit_to_class_means(_head_loss, state.server, net._keys.reference, sent, *schedule)
         # A device that misses this round gets the head with the next round in which it takes part.
@@ -88,7 +88,7 @@ ALGORITHMS.add(
     HETEROGENEOUS(
         "fedgh",
         fedgh,
-        traits={"personal", "head"},
+        traits={"personal", "head", "staged"},
         settings={name: name for name in ("server_learning_rate", "server_epochs", "compressor")},
         contents={
             "prototype": "the mean features of each class",

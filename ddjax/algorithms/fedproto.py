@@ -11,6 +11,7 @@ from ddjax.algorithms.heterogeneous import (
     HETEROGENEOUS,
     SHARED,
     State,
+    compute_prototypes,
     download_class_means,
     train_participants,
     upload_class_means,
@@ -176,14 +177,11 @@ def _build_prototypes(
         received = download_class_means(net, "prototype", former)
         net.devices = heads.write(net.devices, trained_heads)
         collected = train_participants(net, heads.population, term=term, arrays=received)
-        if init_server:
-            means = class_means.compute_prototypes(population, net.devices, net.problem, net.participants, heads.width)
-        else:
-            means = class_means.to_class_means(*collected)
+        means = compute_prototypes(net, heads.width) if init_server else class_means.to_class_means(*collected)
         prototypes, params = combine(net._keys.reference, upload_class_means(net, "prototype", means), former, params)
         # Devices predict with the prototypes as the next round delivers them.
         present = prototypes.present
-        (means,), _ = net._encode(prototypes.means[None], present[None])
+        (means,), _ = net._encode("down", prototypes.means[None], present[None])
         # The nearest prototype has the largest `2 P·f − ‖P‖²`, so the last layer of a model can find it.
         nearest = Head(2 * means.T, jnp.where(present, -jnp.square(means).sum(1), _NEVER))
         if not heads.has_bias:
@@ -197,7 +195,7 @@ def _build_prototypes(
 
 _CONTENTS = {"prototype": "the mean features of each class"}
 _SETTINGS = {name: name for name in ("extra_loss_weight", "server_learning_rate", "server_epochs", "compressor")}
-_ENTRY = partial(HETEROGENEOUS, contents=_CONTENTS, traits={"personal", "head"})
+_ENTRY = partial(HETEROGENEOUS, contents=_CONTENTS, traits={"personal", "head", "staged"})
 ALGORITHMS.add(
     _ENTRY(
         "fedproto",

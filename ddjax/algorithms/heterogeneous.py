@@ -8,9 +8,10 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.fedavg import aggregate_at_server
 from ddjax.algorithms.protocols.operations import ProtocolOperations
-from ddjax.algorithms.registry import SENDING, UNTIMED, AlgorithmEntry
+from ddjax.algorithms.protocols.stages import Work
+from ddjax.algorithms.registry import SENDING, AlgorithmEntry
 from ddjax.algorithms.server_link import Residuals, server_link
-from ddjax.learning import LossTerm, Population
+from ddjax.learning import LossTerm, Population, class_means
 from ddjax.learning.class_means import ClassMeans
 from ddjax.mixing.messages import Message
 from ddjax.stacked import replicate_tree
@@ -44,6 +45,12 @@ def train_participants(
     return net._train(population, active=net._reached, term=term, arrays=arrays)
 
 
+def compute_prototypes(net: ProtocolOperations, width: int) -> ClassMeans:
+    """Compute the participants' mean features `[N, K, width]` of each class, in a pass over all their examples."""
+    net._note_work(Work("phase", net._setup.population, passes_over_private=1))
+    return class_means.compute_prototypes(net._setup.population, net.devices, net.problem, net.participants, width)
+
+
 def upload_class_means(net: ProtocolOperations, name: str, local: ClassMeans) -> ClassMeans:
     """Send the devices' class means `[N, K, d]`, and return them as the server receives them."""
     (means,), _ = net.gather(local.means, mask=local.present, name=name)
@@ -73,5 +80,5 @@ def average_changes(
 
 # Entries of these algorithms.
 HETEROGENEOUS = partial(
-    AlgorithmEntry, uses=SENDING, offers="", traits={"personal"}, refuses=UNTIMED, family="different architectures"
+    AlgorithmEntry, uses=SENDING, offers="", traits={"personal", "staged"}, family="different architectures"
 )

@@ -60,7 +60,7 @@ ALGORITHMS.add(
     HETEROGENEOUS(
         "lg_fedavg",
         lg_fedavg,
-        traits={"personal", "head"},
+        traits={"personal", "head", "staged"},
         settings={"compressor": "compressor"},
         uses=WITH_SERVER,
         sends="parameters",

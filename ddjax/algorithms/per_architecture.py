@@ -122,7 +122,6 @@ ALGORITHMS.add(
         fedavg_per_architecture,
         settings={"compressor": "compressor"},
         traits={"server_first"},
-        refuses={},
         title="FedAvg per architecture",
     )
 )

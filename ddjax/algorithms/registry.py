@@ -66,6 +66,8 @@ TRAITS = {
     "if devices can miss a round.",
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
     "protocol": "The algorithm counts its messages where it sends them; see `ddjax.protocol`.",
+    "staged": "The simulated time follows the operations in the trace of its protocol.",
+    "server_on_features": "The inputs of the server's model are the features of the devices' models.",
     "server_predicts": "All scores are those of the model that the setting `server_model` names.",
     "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",
     "corrects_drift": "A gradient tracker accumulates what the mixer returns, so CHOCO needs a smaller step.",

@@ -131,7 +131,9 @@ def train(
         if number and number != signal.SIGINT:
             signal.raise_signal(number)  # the checkpoint is written, so the program may end
         if outcome.status == "complete":
-            models = bound_objects(*(request.values[name] for name in ("models", "proxy", "server_model")))
+            models = bound_objects(
+                *(request.values[name] for name in ("models", "proxy", "server_model", "second_model"))
+            )
             return TrainedRun(outcome.folder, request.values["include"], objects=models)._read_results()
     run = collector.run
     if as_url(outcome.folder):  # its local copy is gone

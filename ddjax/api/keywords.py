@@ -121,6 +121,7 @@ class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=Fa
     parameters_every: Integers
     proxy: Any
     server_model: Any
+    second_model: Any
     ablate: Sequence[Any] | float | Texts
     views: Texts
     fit_iterations: Integers

@@ -86,6 +86,8 @@ def protocol(
     reference: str = "devices",
     reference_labels: bool = False,
     server_model: str = "",
+    server_inputs: str = "examples",
+    second_model: str = "",
     predicts: str = "devices",
     sends_probabilities: bool = False,
     common_start: bool = True,
@@ -96,17 +98,23 @@ def protocol(
     `net` has the `ProtocolOperations`: `train`, `predict` and `distill` for the models, and `upload`, `broadcast`,
     `average`, `gather`, `answer` and `mix` for messages, which they compress and count. `state` has `round`, the
     `devices` at the start of the round, and your variables. The function returns the variables that change, even for a
-    device that misses the round. Each further parameter becomes a keyword and a flag, as in `ddjax.method`. A protocol
-    refuses differential privacy and simulated time.
+    device that misses the round. Each further parameter becomes a keyword and a flag, as in `ddjax.method`.
+
+    With `epsilon`, a protocol is refused if private examples reach a message, a model or a variable in any other way
+    than through the noisy steps of `net.train`. With `clock`, the operations of `net` take simulated time in the order
+    of their calls; the server's work and your own computations with JAX take none.
 
     Args:
       function: the protocol, if the decorator has no arguments.
-      state: `(net) → dict`, which returns the initial variables: any pytrees, such as further models with their
-        optimizers. It may name parameters of the protocol after `net`.
+      state: `(net) → dict`, which returns the initial variables: any pytrees. It may name parameters of the
+        protocol after `net`.
       graph: whether devices have neighbours, to which `net.mix` and `net.gather` send; `net.mix` uses the run's mixer.
       reference: who holds the reference set: the `devices`, only the `server`, or `none`.
       reference_labels: whether the protocol sees the labels of the reference set, which its reports then say.
       server_model: default of the setting `server_model`, if the server has a model.
+      server_inputs: whether the server's model takes `examples`, or the `features` of the devices' models.
+      second_model: default of the setting `second_model`, if each device has a second model. It has the run's optimizer
+        and its own state of it, and is neither evaluated nor saved.
       predicts: whether the models of the `devices` or the model of the `server` are evaluated and saved.
       sends_probabilities: whether devices send only soft decisions, so that attackers forge probabilities.
       common_start: whether all models of one architecture start equal, as averaging their parameters requires.
@@ -129,7 +137,8 @@ def protocol(
     options = state, graph, reference, reference_labels, server_model, predicts, sends_probabilities
 
     def register(function: Callable) -> AlgorithmEntry:
-        return _register_algorithm(make_protocol_entry(Protocol(function, *options), title, common_start), function)
+        declared = Protocol(function, *options, second_model, server_inputs)
+        return _register_algorithm(make_protocol_entry(declared, title, common_start), function)
 
     return register(function) if function else register
 

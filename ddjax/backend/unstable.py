@@ -123,6 +123,13 @@ def count_scan_constants(equation: JaxprEqn) -> int:
     return params["num_consts"] if "num_consts" in params else len(params["ft_in"].unpack()[0])
 
 
+def evaluate_equation(program: Any, equation: JaxprEqn, values: Mapping[Any, Any]) -> list[Any]:
+    """Compute the results of one equation of a jaxpr from the `values` of its variables."""
+    operands = [*dict.fromkeys(operand for operand in equation.invars if not is_literal(operand))]
+    step = program.replace(constvars=[], invars=operands, outvars=equation.outvars, eqns=[equation])
+    return eval_jaxpr(step, [], *map(values.__getitem__, operands))
+
+
 def walk_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
     """Yield each equation of a jaxpr, followed by those of the jaxprs among its parameters."""
     for equation in program.eqns:

@@ -66,6 +66,8 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     yield (f"{settings.algorithm} on {settings.dataset}, {format_count(settings.rounds, 'round')}, on a {backend}")
     proxy = experiment.settings.proxy
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
+    if second_model := experiment.settings.second_model:
+        yield f"             each also has the second model {second_model}, which is not saved"
     if server_model := experiment.settings.server_model:
         role = "which makes all predictions" if experiment.algorithm.server_model else "which is not saved"
         yield f"  server     {server_model}, {role}"

@@ -29,9 +29,7 @@ def call_with_activations(
     values = dict(zip([*program.constvars, *program.invars], inputs, strict=True))
     activations: list[jax.Array] = []
     for equation in program.eqns:
-        operands = [*dict.fromkeys(operand for operand in equation.invars if not unstable.is_literal(operand))]
-        step = program.replace(constvars=[], invars=operands, outvars=equation.outvars, eqns=[equation])
-        results = unstable.eval_jaxpr(step, [], *map(values.__getitem__, operands))
+        results = unstable.evaluate_equation(program, equation, values)
         for variable, result in zip(equation.outvars, results, strict=True):
             if _multiplies_matrices(equation) and result.ndim == 2 and len(x) in result.shape:
                 result = _substitute(result, recorded[len(activations)]) if recorded else result

@@ -377,8 +377,14 @@ class ObjectNames:
             raise InputError(f"the data imply both {setting}={self.implied[setting]} and {setting}={value}")
 
     def _name_algorithm(self, entry: Any) -> str:
+        builtin = ALGORITHMS.own.get(getattr(entry, "__name__", ""))
+        if builtin and builtin.build.__module__ == entry.__module__:
+            return builtin.name
         if not isinstance(entry, AlgorithmEntry):
-            raise InputError(f"algorithm takes a name, a @ddjax.method or a @ddjax.protocol; got {entry!r}")
+            raise InputError(
+                f"algorithm takes a name, a function such as ddjax.fedavg, a @ddjax.method or a @ddjax.protocol; got "
+                f"{entry!r}"
+            )
         entry = follow_reload(entry)
         return self._add(ALGORITHMS, dataclasses.replace(entry, name=self._free_name(entry.name)), entry)
 
@@ -483,6 +489,6 @@ class ObjectNames:
 
 def _find_kind(setting: str) -> str:
     """Return the setting whose kind of objects another takes, such as `models` for `proxy`."""
-    if setting in ("proxy", "server_model"):
+    if setting in ("proxy", "server_model", "second_model"):
         return "models"
     return "schedule" if setting.endswith("_schedule") else setting.removeprefix("parameter_")

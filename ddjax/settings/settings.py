@@ -793,6 +793,11 @@ class Settings:
         "Model at the server of a protocol that has one. Default: the model that the protocol names.",
         registry=MODELS,
     )
+    second_model: str = _distillation(
+        "",
+        "Second model on each device of a protocol that has one. Default: the model that the protocol names.",
+        registry=MODELS,
+    )
     ablate: str = _distillation(
         "",
         "Components of dual distillation to leave out in an ablation, joined by +: duals, whitening, mixup, "

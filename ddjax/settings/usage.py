@@ -30,7 +30,8 @@ CHOOSING: dict[str, Registry] = {"mixing": MIXERS, **_OF_ALGORITHMS, "partition"
 _DEPENDENT = select_fields(lambda field: field.needs_any)
 OF_METHODS = {"compressor": ", methods that call net.compress", "l1_penalty": ", methods that call net.prox"}
 OF_METHODS["participation"] = ", methods that use net.participants"
-OF_METHODS["server_model"] = "protocols whose decorator names a server_model"
+_OF_PROTOCOLS = "server_model", "second_model"
+OF_METHODS |= {name: f"protocols whose decorator names a {name}" for name in _OF_PROTOCOLS}
 IGNORED_NO_REFERENCE = "--reference_dataset=none is ignored, because the algorithm or a setting needs a reference set"
 NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *CHOOSING.values())
 
@@ -39,7 +40,7 @@ NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *CHOOSING.values())
 def _builtin_entry_settings() -> frozenset[str]:
     """Return the settings that built-in registry entries refer to, ignoring entries that users register."""
     names = (name for registry in NAMING for entry in registry.own.values() for name in entry.names)
-    return frozenset({*names, "server_model", "parameter_choco_step_size"})  # no built-in entry names these two
+    return frozenset({*names, *_OF_PROTOCOLS, "parameter_choco_step_size"})  # no built-in entry names these
 
 
 def select_entry(spec: str, registry: Registry) -> Any:
@@ -128,7 +129,7 @@ def _find_idle_settings(entry: AlgorithmEntry, settings: Settings, names: set[st
         idle += ["server_learning_rate", "server_epsilon"]
     if settings.server_optimizer and not takes_epsilon(settings.server_optimizer):
         idle.append("server_epsilon")
-    models = [*settings.models.split("+"), settings.proxy, settings.server_model]
+    models = [*settings.models.split("+"), settings.proxy, settings.server_model, settings.second_model]
     if not any(_applies_activation(model) for model in models if model):
         idle.append("activation")
     if "polyak_limit" in names and not is_sgd(settings.optimizer):

@@ -72,6 +72,8 @@ class Timing:
         its optimizer steps; `None` if this takes no time.
       order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
         stages are `peer` (between devices), `up` (to the server) and `down` (from the server).
+      shares: for an `order` that repeats stages, what each takes: pairs of a kind of message and the share of it that
+        the stage sends, or the empty kind with the stage's share of its computing. `None` if each takes everything.
       jitter: `[N, P]` random variation of the computing time; `None` for no variation. In each round, the computing
         time is multiplied by a log-normal factor with mean 1. `jitter` is the standard deviation of the factor's
         logarithm.
@@ -89,6 +91,9 @@ class Timing:
     digest: Any = None
     order: tuple[str, ...] = dataclasses.field(default=LOCAL_STEPS_FIRST, metadata={"static": True})
     jitter: Any = None
+    shares: tuple[tuple[tuple[str, float], ...], ...] | None = dataclasses.field(
+        default=None, metadata={"static": True}
+    )
 
     def with_jitter(self, key: jax.Array) -> "Timing":
         """Return the `Timing` of one round, with the random variation of the computing times drawn from `key`."""
@@ -118,30 +123,32 @@ class Timing:
     def after(self, times: jax.Array, info: Info, message_bytes: Traffic) -> jax.Array:
         """Return the times `[N, P]` at which the devices finish a round, given their start `times`."""
 
-        def traffic(direction: str, missed: bool = False) -> jax.Array:
-            counts = getattr(info.messages, direction)
+        def traffic(messages: Traffic, direction: str, missed: bool = False) -> jax.Array:
+            counts = getattr(messages, direction)
             sizes = getattr(message_bytes, direction)
             kinds = [kind for kind in counts if kind.removeprefix(LOST).startswith(MISSED) == missed]
             return sum((counts[kind] * float(sizes[kind]) for kind in kinds), jnp.zeros(len(steps)))[:, None]
 
         steps = info.steps[:, None]
         digest = 0 if self.digest is None else self.digest
-        up = traffic("up")
-        down = traffic("down")
-        fetched = traffic("down", missed=True)
+        fetched = traffic(info.messages, "down", missed=True)
         current, earlier = _count_digests(info.messages, steps > 0, 1)
         computing = {"steps": steps * self.step, "phase": (steps > 0) * self.phase, "digest": current * digest}
         times = times + fetched * self.receive + (fetched > 0) * self.latency + earlier * digest
-        for stage in self.order:
+        for place, stage in enumerate(self.order):
+            shares = dict(self.shares[place]) if self.shares else {}
+            messages = _select_shares(info.messages, shares) if shares else info.messages
             if stage == "peer":
-                times = self._peer(times, info.messages, message_bytes)
+                times = self._peer(times, messages, message_bytes)
             elif stage == "up":  # the server waits for the last device
+                up = traffic(messages, "up")
                 arrivals = times + up * self.send + (up > 0) * self.latency / 2
                 times = jnp.where((up > 0).any(), arrivals.max(0), times)
             elif stage == "down":
+                down = traffic(messages, "down")
                 times = times + down * self.receive + (down > 0) * self.latency / 2
             else:
-                times = times + computing[stage]
+                times = times + shares.get("", 1) * computing[stage]
         return jnp.where((steps == 0).any(), times.max(0), times)
 
     def _peer(self, times: jax.Array, messages: Traffic, message_bytes: Traffic) -> jax.Array:
@@ -231,6 +238,12 @@ class Timing:
                 for name, values in added.items()
             }
         )
+
+
+def _select_shares(messages: Traffic, shares: dict[str, float]) -> Traffic:
+    """Return the numbers of the messages that one stage sends, whether they arrive or not."""
+    shares = shares | {LOST + kind: share for kind, share in shares.items()}
+    return Traffic(*({kind: shares[kind] * n for kind, n in kinds.items() if kind in shares} for kinds in messages))
 
 
 def _count_digests(messages: Traffic, trained: Any, rounds: int) -> tuple[Any, Any]:

@@ -30,12 +30,12 @@ def scarlet_targets(
     is_empty = cached_in == 0
     age = s.round - cached_in
     is_requested = (s.round > 0) & (is_empty | (age >= cache_duration))
-    theirs, weights = net.gather(net.predict(), send=is_requested)
+    theirs, weights = net.gather(net.predict(), mask=is_requested)
     sharp = (weights * theirs).sum(1) ** era_exponent
 
     has_expired = ~is_empty & (age > cache_duration)  # such a row is used once, and is cached only at its next draw
     is_answered = is_requested & (is_empty | has_expired)
-    fresh = net.answer(sharp / sharp.sum(-1, keepdims=True), send=is_answered)
+    fresh = net.answer(sharp / sharp.sum(-1, keepdims=True), mask=is_answered)
     net.distill(jnp.where(is_answered, fresh, s.label), epochs=kd_epochs, mask=s.round > 0)
     net.train()
     is_new = is_empty & is_requested

@@ -61,8 +61,8 @@ def select_examples(uniform: jax.Array, data: Any, kernel_width: float) -> dict[
 def selective_fd_targets(s: Any, net: Any, kernel_width: float = 5.0, kd_epochs: int = 10) -> dict[str, jax.Array]:
     """Learn from the mean soft decision of the devices that know an example."""
     net.train()
-    theirs, weights = net.gather(net.predict(), send=s.knows)
+    theirs, weights = net.gather(net.predict(), mask=s.knows)
     total = weights.sum(1)
-    mean = net.answer((weights * theirs).sum(1) / total, send=total > 0)
+    mean = net.answer((weights * theirs).sum(1) / total, mask=total > 0)
     net.distill(mean, epochs=kd_epochs, mask=total > 0)
     return {}

@@ -33,7 +33,7 @@ def test_a_rule_with_a_draw_a_mask_two_arrays_and_a_period_is_a_numpy_loop():
     def rule(s, net, period):
         mine = net.predict()
         confidence = mine.max(-1)
-        total, weight = net.mix(confidence[..., None] * mine + s.c, confidence, when=s.round % period == 0)
+        total, weight = net.mix(confidence[..., None] * mine + s.c, confidence, mask=s.round % period == 0)
         net.train(total / weight[..., None], mask=s.seen)
         return {"c": (total - mine) / 4}
 
@@ -135,7 +135,7 @@ def train_and(result):
         (train_and(lambda s, net, mine: s.z), {}, "declare z in"),
         (train_and(lambda s, net, mine: setattr(s, "c", mine) or {}), {}, "has no effect"),
         (train_and(lambda s, net, mine: net.mix(mine[0])), {}, r"begin with \[6, 5\]"),
-        (train_and(lambda s, net, mine: net.mix(mine, when=s.seen)), {}, "one Boolean for all devices"),
+        (train_and(lambda s, net, mine: net.mix(mine, mask=s.seen)), {}, "one Boolean for all devices"),
         (train_and(lambda s, net, mine: jax.lax.cond(s.round > 0, net.mix, abs, mine)), {}, "inside jax.lax"),
         (train_and(lambda s, net, mine: {"c": mine}), {"state": lambda u: {"c": u.astype(int)}}, "cannot hold"),
         (lambda s, net: net.train(s.c, mask=s.c), {}, "the mask must fit"),

@@ -197,7 +197,7 @@ def test_a_message_costs_the_same_in_a_rule_and_in_a_protocol(convert, has_rows,
 
     @ddjax.consensus_rule
     def as_rule(s, net):
-        net.gather(convert(net.train(net.predict())), send=rows[..., None] if has_rows else None)
+        net.gather(convert(net.train(net.predict())), mask=rows[..., None] if has_rows else None)
 
     @ddjax.protocol(graph=True)
     def as_protocol(state, net):

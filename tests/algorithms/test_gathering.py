@@ -37,7 +37,7 @@ def run(algorithm, problem, count=1):
 def keep_sums(send=None):
     def rule(s, net):
         mine = net.predict()
-        theirs, weights = net.gather(jnp.where(True if send is None else send, mine, jnp.nan), send=send)
+        theirs, weights = net.gather(jnp.where(True if send is None else send, mine, jnp.nan), mask=send)
         net.train(mine)
         return {"mine": mine, "weighted": (weights * theirs).sum(1), "plain": theirs.sum(1), "first": theirs[:, 0]}
 
@@ -132,7 +132,7 @@ def test_attackers_falsify_their_predictions_in_a_rule_that_sends_percentages(pr
 
 
 def send_some(s, net):
-    net.train(net.gather(net.predict(), send=s.seen)[0][:, 0])
+    net.train(net.gather(net.predict(), mask=s.seen)[0][:, 0])
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def send_some(s, net):
             with_byzantine(ddjax.weighted_average(), dissensus_attack(0.2), BYZANTINE),
             "forges messages",
         ),
-        (lambda s, net: net.gather(net.predict(), send=net.predict()[..., :1]), None, "must hold Booleans"),
+        (lambda s, net: net.gather(net.predict(), mask=net.predict()[..., :1]), None, "must hold Booleans"),
         (lambda s, net: net.gather(net.predict()[0]), None, "net.gather takes arrays whose shapes begin"),
     ],
 )

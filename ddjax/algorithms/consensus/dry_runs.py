@@ -16,6 +16,7 @@ from ddjax.algorithms.consensus.gathering import SentArray, deliver
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, _Lesson, _make_error, init_tables
 from ddjax.algorithms.consensus.rule import ConsensusRule
 from ddjax.algorithms.messages.dataflow import Dataflow, Role, trace_dry_run
+from ddjax.algorithms.messages.private_values import check_private_values
 from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.backend.unstable import open_program
@@ -127,7 +128,7 @@ class _MarkedRun(_DryRun):
     def _gather(self, message: jax.Array, send: jax.Array | None) -> tuple[jax.Array, jax.Array]:
         self._flow.mark("needed", (message, send))
         if self._is_central:
-            self._flow.mark("known", (message if self._is_exact else None, send))
+            self._flow.mark_received(message if self._is_exact else None, send)
         values, weights = super()._gather(message, send)
         role: Role = "uploaded" if self._is_central else "local"
         has_own_rows = self._arrays[-1].rows == "own"
@@ -228,14 +229,15 @@ class DryRuns:
             flow.mark_data(problem)
             net = _MarkedRun(self._make_operations(problem, 0), flow, is_exact, agrees)
             rows = jax.tree.map(jnp.copy, self._init_rows(parameters, problem))
-            changes = net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((self.count, 1), bool))
+            round, seen = flow.stand_in(None, (jnp.int32(0), jnp.zeros((self.count, 1), bool)))
+            changes = net._apply(parameters, rows, round, seen)
             flow.feed_back(changes, {name: rows[name] for name in changes})
             arrays.extend(net._arrays)
 
         program, _ = trace_dry_run(run, problem)
         if program and self.population.size > 1:
             graph = flow.read(program)
-            graph.check_private_values("net.mix or net.gather")
+            check_private_values(graph, self.population.size, "net.mix or net.gather")
             if any(array.is_answer for array in arrays):  # otherwise, a reply is counted
                 graph.check_server_values("net.answer")
 

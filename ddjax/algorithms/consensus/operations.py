@@ -47,7 +47,7 @@ class ConsensusOperations:
         self._rule = rule
         self._shape = shape
         self._key = key
-        self._guard = TraceGuard("the arguments `when`, `send` and `mask`, or a Python loop")
+        self._guard = TraceGuard("the argument `mask`, or a Python loop")
         self._calls: list[str] = []
         self._arrays: list[SentArray] = []
         self._lessons: list[_Lesson] = []
@@ -105,35 +105,38 @@ class ConsensusOperations:
         self._lessons.append(lesson)
         self._distill(lesson)
 
-    def mix(self, *arrays: jax.Array, when: Any = None) -> Any:
+    def mix(self, x: jax.Array, *arrays: jax.Array, mask: Any = None) -> Any:
         """Combine each array `[N, b, …]` over the devices with the run's mixer, and count the bytes.
 
         Args:
-          *arrays: what the devices send. Each array is compressed and aggregated on its own, over the same links.
-            Integers and Booleans are sent exactly, with the bits of their type, unless the mixer sends sums of them.
-          when: `[]` bool, whether the devices send in this round. If not, the arrays come back unchanged.
+          x: what the devices send. Integers and Booleans are sent exactly, with the bits of their type, unless the
+            mixer sends sums of them.
+          *arrays: further arrays, each of which is compressed and aggregated on its own, over the same links.
+          mask: `[]` bool, whether the devices send in this round. If not, the arrays come back unchanged.
 
         Returns:
           The mixed array, or a tuple of them if there are several.
         """
         self._record("mix")
+        arrays = x, *arrays
         messages = self._flatten_rows("mix", arrays)
-        if np.shape(when):
-            raise _make_error(self._rule, f"`when` must be one Boolean for all devices, got {_describe(when)}")
+        if np.shape(mask):
+            raise _make_error(self._rule, f"the mask must be one Boolean for all devices, got {_describe(mask)}")
         results = []
         for array, message in zip(arrays, messages, strict=True):
             self._arrays.append(SentArray(message.shape[-1], message.dtype.name))
-            results.append(self._mix(message.astype(working_dtype()), when).reshape(array.shape))
+            results.append(self._mix(message.astype(working_dtype()), mask).reshape(array.shape))
         return results[0] if len(results) == 1 else tuple(results)
 
-    def gather(self, x: jax.Array, send: Any = None) -> tuple[jax.Array, jax.Array]:
+    def gather(self, x: jax.Array, mask: Any = None) -> tuple[jax.Array, jax.Array]:
         """Send an array `[N, b, …]`, count the bytes, and return the single messages in place of their mean.
 
         Args:
           x: what the devices send. Receivers get what the run's compressor makes of it. Integers and Booleans
             arrive exactly, and cost the bits of their type; integers arrive with at least 32 bits.
-          send: Booleans that mark the rows to send; only these cost bytes. All devices know a mask `[b, 1]`. A mask
-            `[N, b, 1]` is each device's own choice, and adds one bit per example to a message.
+          mask: Booleans that mark the rows to send; only these cost bytes. All devices know a mask `[b, 1]`. A mask
+            `[N, b, 1]` is each device's own choice, and adds one bit per example to a message. As in a protocol,
+            these masks may also be `[1, b]` and `[N, b]`.
 
         Returns:
           The values `[N, d, b, …]` that each device has, its own first, and their weights `[N, d, b, 1]` in the mixing
@@ -143,17 +146,18 @@ class ConsensusOperations:
         """
         self._record("gather")
         (message,) = self._flatten_rows("gather", [x])
+        send = self._add_last_axis(mask)
         is_own = np.ndim(send) == 3 and len(send) > 1
         values, weights = self._gather(*self._note_rows(message, send, is_own))
         return _promote_short_dtype(values).reshape(*values.shape[:2], *x.shape[1:]), weights
 
-    def answer(self, x: jax.Array, send: Any = None) -> jax.Array:
+    def answer(self, x: jax.Array, mask: Any = None) -> jax.Array:
         """Send the server's answer to `gather`, count the bytes, and return what the devices receive, `[N, b, …]`.
 
         Args:
           x: `[1, b, …]` for all devices, or `[N, b, …]`. It is compressed like the server's answer in `mix`, and whole
             numbers are sent as in `gather`.
-          send: as in `gather`, but the mask of a server may also be `[1, b, 1]`, and then costs its bits, too. The
+          mask: as in `gather`, but the mask of a server may also be `[1, b, 1]`, and then costs its bits, too. The
             other rows are 0, as are all rows of a device that misses the answer.
         """
         self._record("answer")
@@ -163,6 +167,7 @@ class ConsensusOperations:
             raise _make_error(self._rule, f"the shape of an answer must begin with {shapes}, got {_describe(x)}")
         x = jnp.broadcast_to(x, (devices, *x.shape[1:]))
         (message,) = self._flatten_rows("answer", [x])
+        send = self._add_last_axis(mask)
         received = self._answer(*self._note_rows(message, send, np.ndim(send) == 3, is_answer=True))
         return _promote_short_dtype(received).reshape(x.shape)
 
@@ -180,26 +185,31 @@ class ConsensusOperations:
         is_constant = isinstance(mask, np.ndarray) and mask.shape == (self._shape[1], 1)
         if mask is None or (is_constant and (mask == 1).all()):  # such as `s.seen` with a uniform start
             return _Lesson(targets, None)
-        weights = _broadcast(self._rule, "the mask", mask, (*self._shape[:2], 1))
+        weights = _broadcast(self._rule, "the mask", self._add_last_axis(mask), (*self._shape[:2], 1))
         targets = jnp.where(weights == 0, 1 / self._shape[-1], targets)
         return _Lesson(targets, weights[..., 0].astype(working_dtype()))
+
+    def _add_last_axis(self, mask: Any) -> Any:
+        """Return a mask of rows `[N, b]` or `[1, b]` with a last axis, and any other mask as it is."""
+        devices, count, _ = self._shape
+        return mask[..., None] if np.shape(mask) in ((devices, count), (1, count)) else mask
 
     def _note_rows(self, message: jax.Array, send: Any, is_own: bool, is_answer: bool = False) -> tuple[jax.Array, Any]:
         """Record a message of `gather` or `answer`, and return it with its mask `[N, b, 1]`, if it has one."""
         array = SentArray(message.shape[-1], message.dtype.name, is_gathered=True, is_answer=is_answer)
         if send is not None:
             array = dataclasses.replace(array, rows="own" if is_own else "shared")
-            send = _broadcast(self._rule, "`send`", send, (*self._shape[:2], 1))
+            send = _broadcast(self._rule, "the mask", send, (*self._shape[:2], 1))
             if send.dtype != bool:
-                raise _make_error(self._rule, f"`send` must hold Booleans, got {send.dtype}")
+                raise _make_error(self._rule, f"the mask must hold Booleans, got {send.dtype}")
         self._arrays.append(array)
         return message, send
 
     def _flatten_rows(self, operation: str, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         """Return the arrays `[N, b, …]` that an operation sends as messages `[N, b, w]`."""
         rows = self._shape[:2]
-        if not arrays or any(getattr(array, "shape", ())[:2] != rows for array in arrays):
-            got = ", ".join(map(_describe, arrays)) or "nothing"
+        if any(getattr(array, "shape", ())[:2] != rows for array in arrays):
+            got = ", ".join(map(_describe, arrays))
             raise _make_error(self._rule, f"net.{operation} takes arrays whose shapes begin with {[*rows]}, got {got}")
         return [jnp.asarray(array).reshape(*rows, -1) for array in arrays]
 

@@ -2,9 +2,7 @@
 
 A dry run traces a user's function without training. Its operations mark the arrays that they get, and return marked
 stand-ins. Two analyses of that trace then find the flows that bypass the operations. One follows each device's private
-values (see `owners`), and the other follows what only the server knows.
-
-A trace has no values, so it does not tell which devices a mask selects, or in which rounds a branch is taken.
+values (see `private_values`), and the other follows what only the server knows.
 """
 
 import dataclasses
@@ -16,10 +14,9 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from ddjax.algorithms.messages.owners import Owners, follow_equation, follow_until_stable, merge_owners
 from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import locate_equation
-from ddjax.backend.unstable import Jaxpr, JaxprEqn, Var, is_literal, open_program
+from ddjax.backend.unstable import JaxprEqn, Var, is_literal, open_program
 from ddjax.errors import InputError
 from ddjax.stacked import tree_shapes
 from ddjax.types import Problem, PyTree
@@ -28,17 +25,21 @@ Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation
 Role = Literal[
     "local",  # each device has obtained its own row, as with gradients
     "examples",  # the pooled private data
+    "indices",  # each device's rows of the pooled private data
+    "unprotected",  # computed from private examples without the noise of DP-SGD
     "uploaded",  # only the server has the array
     "reference",  # the same, for the reference set
     "known",  # the server has received the devices' array exactly
     "needed",  # each device computes on its row, or sends it
-    "consulted",  # the devices compute on the array in some way
+    "consulted",  # all devices compute on the whole array, as on one that a function closes over
     "kept",  # each device keeps its row at the end of the round
     "served",  # the server computes on the array, or sends it
     "sent",  # the devices have received the server's array exactly
     "reached",  # the array says in advance which messages get lost
     "mask",  # the array decides which messages are counted
+    "stored",  # the array lasts until the next round
 ]
+STAND_IN = "stand-in"
 _TAG = "ddjax dataflow "
 _COPYING = {"squeeze", "reshape", "copy", "slice", "dynamic_slice", "broadcast_in_dim"}
 
@@ -82,7 +83,7 @@ class Dataflow:
 
     def stand_in(self, role: Role | None, arrays: PyTree, first: int = 0) -> PyTree:
         """Return arrays of the same shapes that depend on nothing, as results of an operation; `None` is for public."""
-        results = jax.tree.map(lambda x: checkpoint_name(jnp.zeros_like(x), "stand-in"), arrays)
+        results = jax.tree.map(lambda x: checkpoint_name(jnp.zeros_like(x), STAND_IN), arrays)
         if role:
             self.mark(role, results, first=first)
         return results
@@ -90,7 +91,15 @@ class Dataflow:
     def mark_data(self, problem: Problem) -> None:
         """Say that the private examples belong to their devices."""
         self.mark("examples", (problem.x, problem.y))
-        self.mark("local", problem.private_indices)
+        self.mark("indices", problem.private_indices)
+        self.mark("unprotected", (problem.x, problem.y, problem.private_indices, problem.private_test))
+
+    def mark_received(self, arrays: PyTree, mask: jax.Array | None) -> None:
+        """Say that the server has received the rows of a `mask` exactly, and so knows this mask."""
+        self.mark("known", arrays, mask)
+        if mask is not None:
+            self.mark("known", mask)
+            self._add(mask, "selector", mask)
 
     def mark_scope(self, scope: Scope) -> None:
         """Say in which scope the following arrays are computed."""
@@ -107,12 +116,12 @@ class Dataflow:
         checkpoint_name(jnp.asarray(x), f"{_TAG}{len(self._marks)}")
         self._marks.append((role, detail, first))
 
-    def read(self, program: Jaxpr, models: tuple[int, ...] = ()) -> "Graph":
-        """Return the graph of the traced `program`; a server's model may fill all rows of the shape `models`."""
-        graph = Graph()
+    def read(self, traced: Any, models: tuple[int, ...] = ()) -> "Graph":
+        """Return the graph of a `traced` dry run; a server's model may fill all rows of the shape `models`."""
+        graph = Graph(traced)
         scope: Scope = ()
         result = None  # of `feed_back`, whose next mark is the input that it becomes
-        for equation in program.eqns:
+        for equation in open_program(traced).eqns:
             inputs: list[Any] = [x for x in equation.invars if not is_literal(x)]
             if equation.primitive.name != "name" or not equation.params["name"].startswith(_TAG):
                 graph.add_equation(equation, inputs, scope, models)
@@ -136,6 +145,7 @@ class Graph:
     """The arrays of a dry run.
 
     Attributes:
+      traced: the program with its constants.
       equations: the equations of the program, without the marks.
       successors: array → the arrays that are computed from it.
       feedback: array → the inputs that it becomes in the next round or iteration.
@@ -145,6 +155,7 @@ class Graph:
       comparisons: operator, operands and scope → the first equation with them.
     """
 
+    traced: Any
     equations: list[JaxprEqn] = dataclasses.field(default_factory=list)
     successors: dict[Var, list[Var]] = dataclasses.field(default_factory=lambda: defaultdict(list))
     feedback: dict[Var, list[Var]] = dataclasses.field(default_factory=lambda: defaultdict(list))
@@ -204,29 +215,12 @@ class Graph:
     def find_public(self) -> set[Var]:
         """Return the server's arrays that all devices receive whenever they are computed."""
         marks = self.list_with_originals("sent")
-        return {x for x, audience, *_ in marks if audience.includes(Audience(_find_branch(self.scopes.get(x, ()))))}
+        return {x for x, audience, *_ in marks if audience.includes(self.find_audience(x))}
 
     def lacks_broadcast(self, need: Mark, role: Role = "uploaded") -> bool:
         """Return whether some devices may need an array that depends on what they have not received from the server."""
         received = {mark.array for mark in self.list_with_originals("sent") if mark.audience.includes(need.audience)}
         return need.array in self.find_dependents(self.find_arrays(role), self.find_public() | received)
-
-    def check_private_values(self, operations: str) -> None:
-        """Raise `InputError` if a private value reaches another device or the server, and advise the `operations`.
-
-        What the server can compute from the messages that it has received exactly gets the role `uploaded`.
-        """
-        owners, culprits = self._find_owners()
-        for mark in (*self.roles["needed"], *self.roles["kept"]):
-            origin = owners.get(mark.array)
-            if isinstance(origin, Owners) and origin.is_foreign(mark.first, _count_rows(mark.array)):
-                text = f"this gives a device the values of others without a message; use {operations}"
-                raise _blame(culprits.get(mark.array, mark.equation), text)
-        for mark in self.roles["served"]:
-            origin = owners.get(mark.array)
-            if isinstance(origin, Owners) and origin.is_secret:
-                text = f"this gives the server values that the devices have not sent; use the result of {operations}"
-                raise _blame(culprits.get(mark.array, mark.equation), text)
 
     def check_server_values(self, operations: str) -> None:
         """Raise `InputError` if the devices use what only the server has, and advise the `operations`."""
@@ -239,7 +233,7 @@ class Graph:
             suspects = self.find_dependents(self.find_arrays(role), self.find_public())
             for need in (*self.roles["needed"], *self.roles["consulted"]):
                 if need.array in suspects and self.lacks_broadcast(need, role):
-                    raise _blame(need.equation, text)
+                    raise blame_equation(need.equation, text)
 
     def check_masks(self) -> None:
         """Raise `InputError` if a mask spares the messages that would get lost."""
@@ -247,45 +241,38 @@ class Graph:
         for mark in self.roles["mask"]:
             if mark.array in informed:
                 text = "under --message_loss, no sender knows net.participants in advance; leave it out of this mask"
-                raise _blame(mark.equation, text)
+                raise blame_equation(mark.equation, text)
 
-    def _find_owners(self) -> tuple[dict[Var, Any], dict[Var, JaxprEqn]]:
-        """Return array → its `Owners`, and array → the equation at which its leak begins."""
-        sources = {x: Owners.of_rows(first, _count_rows(x)) for x, _, first, _ in self.roles["local"]}
-        sources |= {mark.array: Owners.of_examples(_count_rows(mark.array)) for mark in self.roles["examples"]}
-        public = {mark.array for mark in self.list_with_originals("known")}
-        loops = [(result, x) for result, inputs in self.feedback.items() for x in inputs if _have_one_shape(result, x)]
-        owners: dict[Var, Any] = {}
-        culprits: dict[Var, JaxprEqn] = {}
-        at_server: dict[Var, JaxprEqn] = {}
+    def check_privacy(self) -> None:
+        """Raise `InputError` if anything that is sent, learned or stored depends on private examples without noise."""
+        sources = self.find_arrays("unprotected")
+        exposed = self.find_dependents(sources)
+        roles: tuple[Role, ...] = "needed", "consulted", "served", "mask", "kept", "stored"
+        for mark in (mark for role in roles for mark in self.roles[role] if mark.array in exposed):
+            way = exposed & self.find_ancestors([mark.array])
+            uses = (equation for equation in self.equations if way.intersection(equation.outvars) - sources)
+            text = "the privacy guarantee epsilon covers only net.train, but this uses private examples without noise"
+            raise blame_equation(next(filter(locate_equation, uses), mark.equation), text)
 
-        def run_round(fed: list[Any]) -> list[Any]:
-            owners.update(sources)
-            at_server.clear()
-            earlier = {x: (result, value) for (result, x), value in zip(loops, fed, strict=True) if value}
-            for equation in self.equations:
-                for x, value in zip(equation.outvars, follow_equation(equation, owners), strict=True):
-                    causes = [operand for operand in equation.invars if not is_literal(operand)]
-                    if x in earlier:
-                        causes.append(earlier[x][0])
-                        value = merge_owners(value, earlier[x][1])
-                    value = sources.get(x, value)
-                    if isinstance(value, Owners) and value.has_leak and not value.is_secret:
-                        at_server[x] = equation
-                        value = None
-                    elif isinstance(value, Owners) and value.has_leak:
-                        culprits.setdefault(x, next((culprits[y] for y in causes if y in culprits), equation))
-                    elif isinstance(value, Owners) and x in public:
-                        value = value._replace(is_secret=False)
-                    owners[x] = value
-            return [owners.get(result) for result, _ in loops]
+    def list_loops(self) -> list[tuple[Any, Any]]:
+        """List each result with the input of the same shape that it becomes in the next round or iteration."""
+        pairs: list[Any] = [(result, x) for result, inputs in self.feedback.items() for x in inputs]
+        return [(result, x) for result, x in pairs if result.aval.shape == x.aval.shape]
 
-        run_round(follow_until_stable(run_round, len(loops) * [None]))
-        self.roles["uploaded"] += [Mark(x, Audience(), 0, equation) for x, equation in at_server.items()]
-        return owners, culprits
+    def find_ancestors(self, results: Iterable[Var]) -> set[Var]:
+        """Return the `results`, and the arrays from which they are computed, also in earlier rounds."""
+        backward = Graph(self.traced)
+        for x, dependents in (*self.successors.items(), *self.feedback.items()):
+            for dependent in dependents:
+                backward.successors[dependent].append(x)
+        return backward.find_dependents(results)
+
+    def find_audience(self, x: Var) -> Audience:
+        """Return the rounds in which an array is computed."""
+        return Audience(_find_branch(self.scopes.get(x, ())))
 
 
-def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Jaxpr | None, Any]:
+def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Any, Any]:
     """Return the program and the shapes of a function; in a debugger, a function that needs values has no program."""
     # A problem that is still on the host may have arrays of float64.
     shapes = jax.tree.map(lambda x: x.update(dtype=jax.dtypes.canonicalize_dtype(x.dtype)), tree_shapes(arguments))
@@ -294,24 +281,21 @@ def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Jaxpr | None, An
         try:
             with jax.disable_jit(False):
                 # The lambda is a new function, for which JAX has no cached trace.
-                traced, results = jax.make_jaxpr(lambda *values: function(*values), return_shape=True)(*shapes)
-                return open_program(traced), results
+                return jax.make_jaxpr(lambda *values: function(*values), return_shape=True)(*shapes)
         except Exception:  # of any type, from the user's code
             if not is_debugging:
                 raise
         return None, tree_shapes(function(*arguments))
 
 
-def _blame(equation: JaxprEqn, text: str) -> InputError:
+def blame_equation(equation: JaxprEqn, text: str) -> InputError:
+    """Return an error that names the user's line of an equation."""
     return InputError(f"{locate_equation(equation) or 'the result of the function'}: {text}")
 
 
-def _count_rows(x: Any) -> int:
+def count_rows(x: Any) -> int:
+    """Return the length of the first axis of a traced array; a single number has one row."""
     return x.aval.shape[0] if x.aval.shape else 1
-
-
-def _have_one_shape(first: Any, second: Any) -> bool:
-    return first.aval.shape == second.aval.shape
 
 
 def _find_branch(scope: Scope) -> Scope:

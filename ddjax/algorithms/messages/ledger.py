@@ -8,6 +8,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import unstable
 from ddjax.errors import InputError
+from ddjax.stacked import fill_outside
 from ddjax.types import PyTree, Traffic
 
 Kind = tuple[str, str]  # the direction of a message, which is a field of `Traffic`, and its name
@@ -47,6 +48,14 @@ def open_ledger(key: jax.Array, devices: int, messages: dict[Kind, jax.Array], p
 def as_traffic(values: Mapping[Kind, Any]) -> Traffic:
     """Sort the counts or the records of messages by their direction."""
     return Traffic(*({kind: x for (way, kind), x in values.items() if way == name} for name in Traffic._fields))
+
+
+def normalize_weights(weights: Any, devices: int, mask: Any, rows: slice = slice(None)) -> jax.Array:
+    """Return the shares in a mean of the `rows` of `weights` `[N]`; those outside the `mask` are 0."""
+    if jnp.shape(weights) != (devices,):
+        raise InputError(f"weights must have the shape {[devices]}, got {[*jnp.shape(weights)]}")
+    shares = fill_outside(mask, jnp.asarray(weights, float)[rows], 0)
+    return shares / jnp.where(shares.any(), shares.sum(), 1)
 
 
 class TraceGuard:

@@ -2,23 +2,22 @@
 
 The analysis follows the device axis through JAX's primitives. It reports a leak only if a primitive is certain to
 combine the values of different devices, as a mean over that axis does. Where it cannot follow the axis, as through a
-convolution, the array stays private, but its owners become unknown.
+convolution, or where values decide the result, as in `x[i]`, the owners become unknown, and `trial` decides.
 """
 
+import contextlib
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 
 from ddjax.backend.unstable import Jaxpr, JaxprEqn, is_literal, list_inner_programs, open_program
 
-_NOBODY = -1  # the owner of a public slice; smaller numbers stand for devices that an array of indices selects
+_NOBODY = -1  # the owner of a public slice
 _FIRST_EXAMPLE = 2**40  # in the pooled private data, each example counts as an owner of its own
 _LONGEST_AXIS = 2**22
-_MOST_PASSES = 6
-_POSITIONS = "positions"  # the value of an array that counts 0, 1, …, with which each device can select its own row
-_KEEP_POSITIONS = {"convert_element_type", "broadcast_in_dim", "reshape", "select_n"}
 
 
 class Owners(NamedTuple):
@@ -29,12 +28,14 @@ class Owners(NamedTuple):
       devices: the owner of each slice along that axis; `None` if the owners are unknown, or if there is a leak.
       is_secret: whether the array depends on values that the server has not received.
       has_leak: whether some entry depends on several devices.
+      is_index: whether the array is computed from the indices of the devices' own examples.
     """
 
     axis: int | None
     devices: Any
     is_secret: bool = True
     has_leak: bool = False
+    is_index: bool = False
 
     @classmethod
     def of_rows(cls, first: int, count: int) -> "Owners":
@@ -62,6 +63,15 @@ class Owners(NamedTuple):
         devices = np.unique(self.devices[self.devices != _NOBODY])
         return self.place(None, devices) if len(devices) == 1 else self.forget()._replace(has_leak=True)
 
+    def select(self) -> "Owners":
+        """Return the owners of a result whose values decide which slices it combines; a server may combine all."""
+        return self.forget() if self.is_secret else self.combine()
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the trace has lost track of the owners."""
+        return self.devices is None and not self.has_leak
+
     def is_foreign(self, first: int, count: int) -> bool:
         """Return whether an array with rows for `count` devices from `first` on has anything of another device."""
         if self.devices is None:
@@ -79,11 +89,12 @@ def merge_owners(*values: Any) -> Owners | None:
     if not items:
         return None
     unknown = Owners(None, None, any(item.is_secret for item in items), any(item.has_leak for item in items))
+    unknown = unknown._replace(is_index=any(item.is_index for item in items))
     if any(item.devices is None for item in items):
         return unknown
     axes = {item.axis for item in items if item.axis is not None}
-    if len(axes) > 1:
-        return unknown._replace(has_leak=True)
+    if len(axes) > 1:  # a matrix of all pairs, of which a device may read only its diagonal entry
+        return unknown._replace(has_leak=not unknown.is_secret)
     devices = items[0].devices
     for item in items[1:]:
         if ((devices != item.devices) & (devices != _NOBODY) & item._is_owned).any():
@@ -94,12 +105,11 @@ def merge_owners(*values: Any) -> Owners | None:
 
 def follow_until_stable(run: Callable[[list[Any]], Sequence[Any]], carried: list[Any]) -> list[Any]:
     """Return the owners of the values that a loop carries; `run` maps them to those after one more iteration."""
-    for _ in range(_MOST_PASSES):
+    while True:  # owners only grow, so this ends
         before = carried
         carried = [merge_owners(*pair) for pair in zip(before, run(before), strict=True)]
         if all(map(_are_equal, before, carried)):
-            break
-    return carried
+            return carried
 
 
 def _are_equal(first: Any, second: Any) -> bool:
@@ -118,9 +128,7 @@ def follow_equation(equation: JaxprEqn, values: dict[Any, Any]) -> list[Any]:
     if list_inner_programs(equation.params) and not name.startswith(("scatter", "reduce")):
         return _follow_call(equation, inputs)
     if not any(isinstance(value, Owners) for value in inputs):
-        # Before JAX uses an index, it selects between that index and its sum with the length of the axis.
-        keeps_positions = name in _KEEP_POSITIONS and any(value is _POSITIONS for value in inputs)
-        return count * [_POSITIONS if name == "iota" or keeps_positions else None]
+        return count * [None]
     if name == "mul" and not all(np.any(getattr(x, "val", 1)) for x in equation.invars):
         return [None]
     if name in ("concatenate", "stack"):
@@ -152,7 +160,13 @@ def _follow_call(equation: JaxprEqn, inputs: list[Any]) -> list[Any]:
         return [merge_owners(inputs[0], *sides) for sides in zip(*results, strict=True)]
     if name == "while":
         body = open_program(equation.params["body_jaxpr"])
-        return _follow_loop(body, inputs[equation.params["cond_nconsts"] :], len(body.outvars), 0)
+        split = equation.params["cond_nconsts"]
+        results = _follow_loop(body, inputs[split:], len(body.outvars), 0)
+        test = open_program(equation.params["cond_jaxpr"])
+        (condition,) = _follow_program(test, [*inputs[:split], *results])
+        if condition and _shape(test.outvars[0]):  # one for each row of a vmap
+            condition = condition.forget()
+        return [merge_owners(result, condition) for result in results]
     body = programs[0]
     if name == "scan":
         sliced = sum(_shape(x) != _shape(part) for x, part in zip(equation.invars, body.invars, strict=True))
@@ -191,7 +205,8 @@ def _follow_joining(equation: JaxprEqn, inputs: list[Any]) -> Owners | None:
     devices = np.concatenate(
         [np.broadcast_to(part.devices, length) for part, length in zip(parts, lengths, strict=True)]
     )
-    return Owners(None, None, any(part.is_secret for part in parts)).place(axis, devices)
+    joined = Owners(None, None, any(part.is_secret for part in parts), is_index=any(part.is_index for part in parts))
+    return joined.place(axis, devices)
 
 
 class _Step(NamedTuple):
@@ -221,12 +236,27 @@ def _move_axis(step: _Step, owners: Owners) -> Owners | None:
     if name in _RULES:
         return _RULES[name](step, owners)
     if name.startswith(("reduce_", "arg", "squeeze")) and (removed := params.get("axes", params.get("dimensions"))):
-        return owners.combine() if axis in removed else owners.place(axis - sum(gone < axis for gone in removed))
-    if name.startswith(("cum", "sort", "top_k", "rev")):
-        mixed = params.get("dimensions") or [params.get("axis", params.get("dimension", -1)) % len(before)]
-        return owners.combine() if axis in mixed else owners
-    is_elementwise = len(before) == len(after) and all(a in (1, b) for a, b in zip(before, after, strict=True))
-    return owners if is_elementwise and not name.startswith(("conv_", "reduce_window")) else owners.forget()
+        if axis not in removed:
+            return owners.place(axis - sum(gone < axis for gone in removed))
+        may_be_diagonal = name == "reduce_sum" and after[:1] == before[:1] == before[1:2]
+        return owners.forget() if may_be_diagonal else owners.combine()
+    if name == "rev":
+        return owners.place(axis, owners.devices[::-1]) if axis in params["dimensions"] else owners
+    if name.startswith(("cum", "sort", "top_k")):
+        along = params.get("axis", params.get("dimension", -1)) % len(before)
+        return owners.combine() if axis == along else owners
+    keeps_axes = len(before) == len(after) and all(a in (1, b) for a, b in zip(before, after, strict=True))
+    return owners if keeps_axes and _is_elementwise(step.equation) else owners.forget()
+
+
+def _is_elementwise(equation: JaxprEqn) -> bool:
+    """Return whether a primitive also maps single numbers to single numbers, unlike a Fourier transform or padding."""
+    with contextlib.suppress(Exception):  # each primitive refuses in its own way
+        operands: Any = equation.invars
+        numbers = [jax.typeof(jax.ShapeDtypeStruct((), x.aval.dtype)) for x in operands]
+        results, _ = equation.primitive.abstract_eval(*numbers, **equation.params)
+        return not any(result.shape for result in (results if equation.primitive.multiple_results else [results]))
+    return False
 
 
 def _follow_reshape(step: _Step, owners: Owners) -> Owners:
@@ -245,8 +275,8 @@ def _follow_reshape(step: _Step, owners: Owners) -> Owners:
 def _follow_product(step: _Step, owners: Owners) -> Owners:
     contracted, batched = (pair[step.operand] for pair in step.equation.params["dimension_numbers"])
     before, after = step.shapes
-    if owners.axis in contracted:
-        return owners.combine()
+    if owners.axis in contracted:  # the other matrix may be diagonal
+        return owners.select()
     if owners.axis in batched:
         return owners.place(list(batched).index(owners.axis))
     free = [axis for axis in range(len(before)) if axis not in (*contracted, *batched)]
@@ -290,6 +320,8 @@ def _follow_gather(step: _Step, owners: Owners) -> Owners | None:
     axis = owners.axis or 0
     batch_axes = [place for place in range(len(after)) if place not in numbers.offset_dims]
     if step.operand:  # the indices
+        selects_from_indices = isinstance(step.inputs[0], Owners) and step.inputs[0].is_index
+        owners = owners._replace(is_index=selects_from_indices)
         return owners.place(batch_axes[axis]) if axis < len(batch_axes) else owners.forget()
     if axis in numbers.operand_batching_dims:
         return owners.place(batch_axes[numbers.start_indices_batching_dims[numbers.operand_batching_dims.index(axis)]])
@@ -301,12 +333,11 @@ def _follow_gather(step: _Step, owners: Owners) -> Owners | None:
         ]
         place = numbers.offset_dims[whole_axes.index(axis)]
         return owners.place(place) if after[place] == before[axis] else owners.forget()
-    if owners.devices[0] >= _FIRST_EXAMPLE:  # a device's own indices select its own examples
-        return None if isinstance(step.inputs[1], Owners) else owners.combine()
-    selects_rows = numbers.start_index_map == (axis,) and step.inputs[1] is not _POSITIONS and owners.devices[0] >= 0
-    if selects_rows and batch_axes and after[batch_axes[0]] == before[axis]:
-        return owners.place(batch_axes[0], _NOBODY - 1 - np.arange(before[axis]))
-    return owners.forget()
+    if owners.devices[0] < _FIRST_EXAMPLE:
+        return owners.forget()
+    if not isinstance(indices := step.inputs[1], Owners):
+        return owners.combine()
+    return None if indices.is_index else owners.forget()  # a device's own indices select its own examples
 
 
 def _follow_update(step: _Step, owners: Owners) -> Owners:

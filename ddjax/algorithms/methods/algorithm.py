@@ -11,6 +11,7 @@ import numpy as np
 from ddjax.algorithms.fedavg import draw_clients
 from ddjax.algorithms.messages.dataflow import Graph, trace_dry_run
 from ddjax.algorithms.messages.ledger import Kind, Ledger, as_traffic, open_ledger
+from ddjax.algorithms.messages.private_values import check_private_values
 from ddjax.algorithms.messages.variables import Variables, check_changes
 from ddjax.algorithms.methods.dry_run import DryRun
 from ddjax.algorithms.methods.implicit import InferredBroadcast, find_broadcasts
@@ -301,7 +302,7 @@ def run_dry(
         x = jnp.zeros(shape)
         first = method.start(x, net)
         first = {name: value.astype(dtypes.get(name, _widen(value, value))) for name, value in first.items()}
-        last = method.step(first | {"x": x}, jnp.int32(0), net, parameters)
+        last = method.step(first | {"x": x}, net.flow.stand_in(None, jnp.int32(0)), net, parameters)
         net.flow.mark("kept" if last["x"].shape == shape else "served", last["x"])
         net.finish()
         return first, last
@@ -331,7 +332,7 @@ def run_dry(
 def _check_dataflow(method: Method, graph: Graph, shape: tuple[int, int]) -> list[InferredBroadcast]:
     """Return the broadcasts that a method lacks; raise `InputError` if anything else travels without a message."""
     if shape[0] > 1:
-        graph.check_private_values("net.average, net.upload or net.mix")
+        check_private_values(graph, shape[0], "net.average, net.upload or net.mix")
     if (inferred := find_broadcasts(graph, shape)) is None:
         raise method.blame(
             "masks or branches decide which arrays of the server the devices use, so their bytes cannot be counted; "

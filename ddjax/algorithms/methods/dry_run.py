@@ -118,11 +118,12 @@ class DryRun(Operations):
         site = self._add_site()
         with self._enter("loop", site):
             x = jax.tree.map(jnp.copy, x)  # so that the result is fed back into the loop, and not into earlier code
-            result = function(jnp.int32(0), x)
+            result = function(self.flow.stand_in(None, jnp.int32(0)), x)
             self.flow.feed_back(result, x)
         return self._merge(site, times > 0, result, x)
 
     def _merge(self, site: int, condition: Any, first: Any, second: Any) -> Any:
+        self.flow.mark("served", condition)  # it decides the costs of all devices
         result = jax.tree.map(lambda *pair: jnp.where(condition, *pair), first, second)
         self._plan.results[self._scope, site] = tree_shapes(result)
         return result
@@ -146,6 +147,10 @@ class DryRun(Operations):
         self.flow.mark("needed", checked)
         return checked
 
+    def _read_weights(self, weights: Any, mask: Any) -> jax.Array:
+        self.flow.mark("served", weights)
+        return super()._read_weights(weights, mask)
+
     def _answer(self, x: jax.Array, query: Query, mask: Any) -> Answer:
         self.flow.mark("needed", (x, query.positions), mask)
         return self.flow.stand_in("local", self._oracle(x, (), query))
@@ -165,7 +170,7 @@ class DryRun(Operations):
             return map_arrays(partial(self.flow.stand_in, "local"), result)
         if direction == "up":
             self.flow.mark("needed", x, mask=links)
-            self.flow.mark("known", (x, links))
+            self.flow.mark_received(x, links)
             return map_arrays(partial(self.flow.stand_in, "uploaded"), result)
         self.flow.mark("served", x)
         self.flow.mark("sent", x, mask=links)

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.messages.dataflow import Scope
-from ddjax.algorithms.messages.ledger import Kind, Ledger
+from ddjax.algorithms.messages.ledger import Kind, Ledger, normalize_weights
 from ddjax.algorithms.methods.layout import Layout
 from ddjax.algorithms.methods.oracle import Answer, Oracle, Query
 from ddjax.backend.eager import is_eager
@@ -20,7 +20,7 @@ from ddjax.learning.penalties import soft_threshold
 from ddjax.mixing.base import compute_variance
 from ddjax.mixing.compression import COMPRESSORS, Compressor
 from ddjax.mixing.messages import WHOLE, Message, encode_message
-from ddjax.stacked import fill_outside, replicate_tree, stacked_bytes
+from ddjax.stacked import fill_outside, replicate_tree, stacked_bytes, weighted_sum
 from ddjax.types import PyTree, working_dtype
 
 Arrays = jax.Array | Mapping[str, jax.Array]
@@ -68,7 +68,8 @@ class Operations:
 
     The operations that send also take a dictionary of arrays, such as a result of `to_layers`, in place of an array.
 
-    A `mask` is a Boolean array `[N]`. Only its devices compute, send or receive, and only their costs count.
+    A `mask` is a Boolean array `[N]`, or one Boolean for all devices. Only its devices compute, send or receive, and
+    only their costs count.
 
     `examples` is an integer array `[N]` or `[N, B]`, which numbers each device's own examples from 0. A number that a
     device does not have is padding, which is left out. A device with nothing but padding has no gradient and no costs.
@@ -193,16 +194,22 @@ class Operations:
         self._count_communication(True if mask is None and senders is None else links.any())
         return self._send("peer", (x, *arrays), links, lambda x: multiply(fill_outside(senders, _to_float(x), 0)))
 
-    def upload(self, x: Arrays, *arrays: Arrays, mask: Any = None, fill: float | None = None) -> Any:
+    def upload(
+        self, x: Arrays, *arrays: Arrays, mask: Any = None, weights: Any = None, fill: float | None = None
+    ) -> Any:
         """Send `x` `[N, …]` to the server, and return its mean over the senders; `arrays` are as in `mix`.
 
         The mean is zero if the `mask` is empty. With `fill`, the mean is over all `N` devices, and those outside the
         `mask` count with this value; `fill=0` thus gives the change of a mean to which only some devices add.
+        `weights` `[N]`, such as `num_examples`, make the mean a weighted one; the server must know them.
         """
         mask = self._read_mask(mask)
+        shares = None if weights is None else self._read_weights(weights, mask if fill is None else None)
 
         def receive(x: jax.Array) -> jax.Array:
             x = fill_outside(mask, _to_float(x), 0 if fill is None else fill)
+            if shares is not None:
+                return weighted_sum(shares, x)
             return x.mean(0) if mask is None or fill is not None else x.sum(0) / jnp.maximum(mask.sum(), 1)
 
         self._count_communication(True if mask is None else mask.any())
@@ -217,12 +224,12 @@ class Operations:
         size = self._shape[0]
         return self._send("down", (x, *arrays), mask, lambda x: fill_outside(mask, replicate_tree(x, size), 0))
 
-    def average(self, x: Arrays, *arrays: Arrays, mask: Any = None) -> Any:
+    def average(self, x: Arrays, *arrays: Arrays, mask: Any = None, weights: Any = None) -> Any:
         """Upload `x` `[N, …]`, and broadcast its mean; devices outside the `mask` keep their rows.
 
-        `arrays` are as in `mix`.
+        `arrays` are as in `mix`, and `weights` as in `upload`.
         """
-        means = self.upload(x, *arrays, mask=mask)
+        means = self.upload(x, *arrays, mask=mask, weights=weights)
         copies = self.broadcast(*means, mask=mask) if arrays else (self.broadcast(means, mask=mask),)
         keep_own = functools.partial(fill_outside, self._read_mask(mask))
         results = tuple(map_arrays(keep_own, *pair) for pair in zip(copies, (x, *arrays), strict=True))
@@ -388,10 +395,13 @@ class Operations:
         all_participate = isinstance(self._ids, slice)
         if mask is None or (mask is self._participants and all_participate):
             return None
-        mask = jnp.asarray(mask)
+        mask = jnp.asarray(mask) if jnp.ndim(mask) else jnp.full(self._shape[0], mask)
         if mask.shape != self._shape[:1] or mask.dtype != bool:
             raise InputError(f"a mask must be a Boolean array [{self._shape[0]}], but got {mask.dtype} {[*mask.shape]}")
         return mask
+
+    def _read_weights(self, weights: Any, mask: Any) -> jax.Array:
+        return normalize_weights(weights, self._shape[0], mask)
 
     def _draw(self, batch_size: int | None, epoch: bool) -> jax.Array:
         if batch_size is not None and not (isinstance(batch_size, int) and batch_size >= 0):

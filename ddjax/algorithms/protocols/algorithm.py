@@ -3,7 +3,7 @@
 import functools
 from collections.abc import Callable, Collection, Mapping
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -14,6 +14,7 @@ from ddjax.algorithms.protocols.dry_run import DryRun
 from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.algorithms.protocols.sending import EARLY_MESSAGES, Initializer
 from ddjax.algorithms.protocols.setup import Setup
+from ddjax.algorithms.protocols.stages import Transfer, Work
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys, round_keys
 from ddjax.mixing.compression import Compressor
@@ -22,6 +23,14 @@ from ddjax.stacked import tree_shapes
 from ddjax.types import INVALID_TARGETS, Algorithm, DevicesState, Info, Problem, Traffic
 
 Step = Callable[[Any, ProtocolOperations], Mapping[str, Any] | None]
+
+
+class _Outline(NamedTuple):
+    """What a `DryRun` has found out."""
+
+    messages: dict[Kind, Message]
+    initializers: list[Initializer]
+    stages: list[Work | Transfer]
 
 
 def build_protocol(
@@ -37,18 +46,19 @@ def build_protocol(
       setup: the devices, and the settings of the operations.
       step: `(state, net) → dict`, which runs a round, and returns the further fields of the state that change.
       start: `(net) → state`, a named tuple that begins with `round` and `devices`; by default, a `DevicesState`.
-        A user's state also has the fields `server_model`, `variables` and `memory`.
+        A user's state also has the fields `server_model`, `variables`, `memory` and `second_model`.
       shared: the fields of the state that change even if a device misses a round.
       check: `(problem)`, which raises `InputError` if the problem does not suit the protocol.
     """
     population = setup.population
 
-    def open_state(key: jax.Array, devices: tuple, server_model: tuple, problem: Problem) -> Any:
+    def open_state(key: jax.Array, devices: tuple, server_model: tuple, second_model: tuple, problem: Problem) -> Any:
         state = DevicesState(jnp.zeros((), jnp.int32), devices)
         if not start:
             return state
         keys = RoundKeys(*[jax.random.fold_in(key, population.size)] * 4)
-        net = ProtocolOperations(setup, keys, SimpleNamespace(**state._asdict(), server_model=server_model), problem)
+        models = SimpleNamespace(**state._asdict(), server_model=server_model, second_model=second_model)
+        net = ProtocolOperations(setup, keys, models, problem)
         state = start(net)
         if net._messages:
             raise InputError(EARLY_MESSAGES)
@@ -58,17 +68,18 @@ def build_protocol(
         devices = population.init(key, setup.common_start)
         server_key = key if setup.common_start else jax.random.fold_in(key, population.size + 1)
         server_model = setup.server.init(server_key, setup.common_start) if setup.server else ()
-        state = open_state(key, devices, server_model, problem)
+        second_model = setup.second.init(server_key, setup.common_start) if setup.second else ()
+        state = open_state(key, devices, server_model, second_model, problem)
         if not (setup.needs_checks and (setup.mixer or setup.compressor)):
             return state
-        _, initializers = inspect(problem, checks=False)
+        initializers = inspect(problem, checks=False).initializers
         # Each array needs a buffer of its own, because all are donated.
         return state._replace(memory=jax.tree.map(jnp.copy, tuple(initialize(devices) for initialize in initializers)))
 
     def run(state: Any, net: ProtocolOperations) -> Any:
         changes = {**(step(state, net) or {}), "round": state.round + 1, "devices": net.devices}
         if setup.needs_checks:
-            changes |= {"server_model": net._ledger.params, "memory": tuple(net._memory)}
+            changes |= {"server_model": net._ledger.params, "memory": tuple(net._memory), "second_model": net._second}
         return state._replace(**changes)
 
     def round(key: jax.Array, state: Any, problem: Problem) -> tuple[Any, Info]:
@@ -82,39 +93,47 @@ def build_protocol(
         return state, Info(*losses, ledger.gradients, as_traffic(ledger.messages))
 
     @functools.cache
-    def run_dry(checks: bool, structure: Any, *leaves: Any) -> tuple[dict[Kind, Message], list[Initializer]]:
+    def run_dry(checks: bool, structure: Any, *leaves: Any) -> _Outline:
         flow = Dataflow()
         nets: list[DryRun] = []
 
-        def trace(devices: tuple, server_model: tuple, problem: Problem) -> None:
+        def trace(devices: tuple, server_model: tuple, second_model: tuple, problem: Problem) -> None:
             key = jax.random.key(0)
             flow.mark_data(problem)
             if setup.is_reference_at_server:
                 flow.mark("reference", (problem.reference, problem.reference_labels))
-            before = jax.tree.map(jnp.copy, open_state(key, devices, server_model, problem))
+            before = jax.tree.map(jnp.copy, open_state(key, devices, server_model, second_model, problem))
+            before = before._replace(round=flow.stand_in(None, before.round))
             net = DryRun(setup, round_keys(key), before, problem, flow)
             nets.append(net)
             after = run(before, net)
             if checks:
                 net.mark_devices("kept", after.devices)
+                net.mark_devices("kept", after.second_model)
                 flow.mark("served", after.server_model)
+                flow.mark("stored", (before.variables, after.variables))
                 flow.feed_back(after._replace(memory=()), before)
 
-        server_model = setup.server.shapes if setup.server else ()
-        program, _ = trace_dry_run(trace, population.shapes, server_model, jax.tree.unflatten(structure, leaves))
+        problem = jax.tree.unflatten(structure, leaves)
+        shapes = [models.shapes if models else () for models in (population, setup.server, setup.second)]
+        program, _ = trace_dry_run(trace, *shapes, problem)
         net = nets[-1]
         if checks and program:
             net.check(flow.read(program))
+        elif checks and problem.protection is not None:
+            raise InputError(
+                "a protocol that cannot be traced has no privacy guarantee; leave out --debug or --epsilon"
+            )
         if _is_lossy(setup.compressor) and all(message.compressor == "" for message in net._messages.values()):
             raise InputError("this compressor suits none of the algorithm's messages; use another, such as uint8")
-        return net._messages, net.initializers
+        return _Outline(net._messages, net.initializers, net.stages)
 
-    def inspect(problem: Problem, checks: bool) -> tuple[dict[Kind, Message], list[Initializer]]:
+    def inspect(problem: Problem, checks: bool) -> _Outline:
         leaves, structure = jax.tree.flatten(tree_shapes(problem))
         return run_dry(checks, structure, *leaves)
 
     def list_messages(problem: Problem, checks: bool = False) -> Traffic:
-        return as_traffic(inspect(problem, checks)[0])
+        return as_traffic(inspect(problem, checks).messages)
 
     def check_all(problem: Problem) -> None:
         population.check(problem)
@@ -128,6 +147,7 @@ def build_protocol(
         check_all,
         {"shared": tuple(shared)},
         list_messages=list_messages,
+        list_stages=lambda problem: inspect(problem, checks=False).stages,
     )
 
 

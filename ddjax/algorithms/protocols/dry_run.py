@@ -1,18 +1,22 @@
 """A trace of a protocol without training, which finds its kinds of messages, its memory and its mistakes."""
 
-from collections.abc import Callable
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from ddjax.algorithms.messages.dataflow import Dataflow, Graph, Role
+from ddjax.algorithms.messages.private_values import check_private_values
 from ddjax.algorithms.protocols.operations import Devices, ProtocolOperations
 from ddjax.algorithms.protocols.sending import Initializer
 from ddjax.algorithms.protocols.setup import Setup
+from ddjax.algorithms.protocols.stages import Transfer, Work
+from ddjax.backend.mistakes import locate_function
 from ddjax.errors import InputError
 from ddjax.learning import Phase, Population, RoundKeys
 from ddjax.learning.reference_phase import Compare
+from ddjax.mixing.messages import Message
 from ddjax.mixing.server import split_receiver
 from ddjax.networks import Faulty
 from ddjax.types import MixerState, Problem, PyTree
@@ -23,35 +27,35 @@ class DryRun(ProtocolOperations):
 
     Attributes:
       initializers: the function that starts the memory of each operation that has one.
-      has_trained: whether the devices have taken local steps.
+      stages: what the devices compute and send, in its order.
     """
 
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem, flow: Dataflow):
         super().__init__(setup, keys, state, problem)
         self.initializers: list[Initializer] = []
-        self.has_trained = False
+        self.stages: list[Work | Transfer] = []
         self._flow = flow
         is_attacked = getattr(split_receiver(setup.population.heard)[0], "attack", None)
         self._is_exact = not (setup.compressor or is_attacked or isinstance(problem.network, Faulty))
         if getattr(problem.network, "message_loss", 0):
             flow.mark("reached", self.participants)
 
-    def upload(self, x: PyTree, *, weights: Any = None, **options: Any) -> PyTree:
+    def upload(self, x: PyTree, *arrays: PyTree, weights: Any = None, **options: Any) -> PyTree:
         """Mark the flow."""
         self._flow.mark("served", weights)
-        return self._flow.stand_in("uploaded", super().upload(x, weights=weights, **options))
+        return self._flow.stand_in("uploaded", super().upload(x, *arrays, weights=weights, **options))
 
-    def gather(self, x: PyTree, *, mask: Any = None, **options: Any) -> tuple[PyTree, PyTree]:
+    def gather(self, x: PyTree, mask: Any = None, **options: Any) -> tuple[PyTree, PyTree]:
         """Mark the flow."""
         values, weights = super().gather(x, mask=mask, **options)
         role: Role = "local" if self._setup.has_graph else "uploaded"
-        has_own_mask = mask is not None and len(mask) > 1
+        has_own_mask = np.ndim(mask) > 0 and len(mask) > 1
         return self._flow.stand_in(role, values), self._flow.stand_in(role if has_own_mask else None, weights)
 
-    def mix(self, x: PyTree, *, mask: Any = None, rule: Callable | None = None, name: str = "") -> PyTree:
+    def mix(self, x: PyTree, *arrays: PyTree, mask: Any = None, **options: Any) -> PyTree:
         """Mark the flow."""
-        mixed = super().mix(x, mask=mask, rule=rule, name=name)
-        self._flow.mark("needed", x)
+        mixed = super().mix(x, *arrays, mask=mask, **options)
+        self._flow.mark("needed", (x, arrays))
         if mask is not None and mask is not self.participants:
             self._flow.mark("needed", jnp.broadcast_to(mask, self.participants.shape))
             self._flow.mark("mask", mask)
@@ -61,17 +65,20 @@ class DryRun(ProtocolOperations):
 
     def mark_devices(self, role: Role, devices: Any) -> None:
         """Mark what is stacked for each group."""
-        for stacked, (_, members) in zip(devices, self._setup.population.members(), strict=True):
-            self._flow.mark(role, stacked, first=members.start)
+        for stacked, first in zip(devices, self._list_first_devices(devices), strict=True):
+            self._flow.mark(role, stacked, first=first)
 
     def check(self, graph: Graph) -> None:
         """Raise `InputError` if anything travels without a message, or if no private example is read."""
-        if self._setup.population.size > 1:
+        if self.problem.protection is not None:
+            graph.check_privacy()
+        if (size := self._setup.population.size) > 1:
             sends = "net.mix or net.gather" if self._setup.has_graph else "net.average, net.upload or net.gather"
-            graph.check_private_values(sends)
+            check_private_values(graph, size, sends)
         graph.check_server_values("net.broadcast or net.answer")
         graph.check_masks()
-        if not (self.has_trained or any(graph.successors[x] for x in graph.find_arrays("examples"))):
+        has_trained = any(item.stage == "steps" for item in self.stages)
+        if not (has_trained or any(graph.successors[x] for x in graph.find_arrays("examples"))):
             raise InputError("this protocol reads no private example, so it cannot learn; call net.train()")
 
     def _transmit(
@@ -88,8 +95,21 @@ class DryRun(ProtocolOperations):
         flow.mark("needed", x, mask, first=self._find_rows(group).start or 0)
         flow.mark("needed", None if mask is None else self._select_members(mask, None))
         if direction == "up":
-            flow.mark("known", (x if self._is_exact else None, mask))
+            flow.mark_received(x if self._is_exact else None, mask)
         return result
+
+    def _mix_by_rule(self, x: PyTree, mask: Any, rule: Any, name: str) -> PyTree:
+        mixed = super()._mix_by_rule(self._flow.stand_in(None, x), mask, rule, name)
+        self._flow.mark("consulted", mixed)  # the rule may close over arrays
+        return mixed
+
+    def _count(self, direction: str, message: Message, counts: jax.Array) -> str:
+        kind = super()._count(direction, message, counts)
+        self.stages.append(Transfer(direction, kind))
+        return kind
+
+    def _note_work(self, work: Work) -> None:
+        self.stages.append(work)
 
     def _send_down(self, *arguments: Any) -> PyTree:
         return self._flow.stand_in(None, super()._send_down(*arguments))
@@ -101,52 +121,72 @@ class DryRun(ProtocolOperations):
     def _predict(self, population: Population, models: Devices, x: Any, logits: bool, width: int) -> jax.Array:
         """Return outputs that depend on what the real ones depend on."""
         rows = jnp.concatenate([_summarize_rows(stacked.params) for stacked in models]) + _summarize(x)
-        return jnp.broadcast_to(
-            rows[:, None, None], (len(rows), len(x), width or population.outputs_count(self.problem))
-        )
+        # Each output gets a public factor, so that a trial sees changes also in their order.
+        factors = self._flow.stand_in(None, jnp.zeros((1, len(x), width or self._count_outputs())))
+        return jnp.sin(rows[:, None, None] * factors) + (0 if logits or width else 1)
 
     def _train(self, population: Population, **options: Any) -> PyTree:
-        self._flow.mark("needed", options.get("arrays"))
-        if (corrections := options.get("corrections")) is not None:
-            self.mark_devices("needed", corrections)
         term = options.get("term")
         may_close_over_arrays = self._setup.needs_checks and (term or options.get("correct"))
         if may_close_over_arrays or (term and term.collect):
             return super()._train(population, **options)
         self._guard.check()
-        self.has_trained = True
-        self.devices = self._replace_models(self.devices)
+        self._mark_training(population, devices=self._get_models(population), **options)
+        self._set_models(population, self._stand_in_groups(self._get_models(population)))
         return None
 
-    def _record_training(self, devices: Devices, trained: tuple[Devices, Phase]) -> tuple[Devices, Phase]:
-        new_devices, phase = super()._record_training(devices, trained)
-        self.has_trained = True
-        replaced = self._replace_models(devices)
-        self._flow.mark("consulted", (new_devices, phase.collected))
+    def _mark_training(self, population: Population, **arguments: Any) -> None:
+        self._note_work(Work("steps", population))
+        self.mark_devices("needed", arguments["devices"])
+        if (corrections := arguments.get("corrections")) is not None:
+            self.mark_devices("needed", corrections)
+        self._flow.mark("needed", [arguments.get(name) for name in ("arrays", "targets", "mask", "active")])
+        self._flow.mark("consulted", [arguments.get(name) for name in ("key", "reference")])
+
+    def _run_training(self, population: Population, **arguments: Any) -> tuple[Devices, Phase]:
+        """Train on stand-ins, so that the results depend only on the arrays that the user's functions close over."""
+        problem = arguments["problem"]
+        if problem.protection is not None and (term := arguments.get("term")):
+            remedy = "add terms of the parameters with `correct`, and terms of the reference set with net.distill"
+            raise InputError(
+                f"{locate_function(term.loss)}: epsilon does not cover a term in the private loss; {remedy}"
+            )
+        self._mark_training(population, **arguments)
+        if problem is not self.problem:
+            self._flow.mark("stored", [x for x, plain in zip(problem, self.problem, strict=True) if x is not plain])
+        names = arguments.keys() & {"devices", "arrays", "corrections", "targets", "mask", "active", "options"}
+        stand_ins = self._flow.stand_in(None, {name: arguments[name] for name in sorted(names)})
+        data = self._flow.stand_in(None, {name: getattr(problem, name) for name in ("x", "y", "private_indices")})
+        stand_ins["problem"] = problem._replace(**data)
+        devices, phase = super()._run_training(population, **arguments | stand_ins)
+        self._flow.mark("consulted", (devices, phase.collected))
+        results = self._flow.stand_in("local", phase._replace(gradients=None, steps=None))
+        self._flow.mark("unprotected", (results.loss, results.collected))
         gradients = phase.gradients and self._stand_in_groups(phase.gradients)
-        stand_in = self._flow.stand_in("local", phase._replace(gradients=None))
-        return replaced, stand_in._replace(gradients=gradients, steps=self._flow.stand_in(None, phase.steps))
+        steps = self._flow.stand_in(None, phase.steps)
+        return self._stand_in_groups(devices), results._replace(gradients=gradients, steps=steps)
 
     def _distill(self, population: Population, x: Any, targets: Any, loss: Compare, epochs: int, active: Any) -> None:
         self._guard.check()
-        outputs = jnp.zeros((len(x), population.outputs_count(self.problem)))
+        outputs = jnp.zeros((len(x), self._count_outputs()))
         closed_over = loss(outputs, jnp.zeros_like(targets[0]))
+        models = self._get_models(population)
         if population is self._setup.server:
-            self._flow.mark("served", (x, targets, closed_over))
-            self._update(params=self._flow.stand_in("uploaded", self._ledger.params))
+            self._flow.mark("served", (x, targets, closed_over, models))
+            self._set_models(population, self._flow.stand_in("uploaded", models))
             return
         self._flow.mark("needed", (jnp.broadcast_to(_summarize(x), len(targets)), targets))
         self._flow.mark("consulted", closed_over)
-        self.devices = self._replace_models(self.devices)
-
-    def _replace_models(self, devices: Devices) -> Devices:
-        """Return stand-ins for the models after the devices have trained them."""
-        self.mark_devices("needed", devices)
-        return self._stand_in_groups(devices)
+        self.mark_devices("needed", models)
+        self._set_models(population, self._stand_in_groups(models))
 
     def _stand_in_groups(self, stacks: Any) -> Any:
-        pairs = zip(stacks, self._setup.population.members(), strict=True)
-        return tuple(self._flow.stand_in("local", stacked, members.start) for stacked, (_, members) in pairs)
+        pairs = zip(stacks, self._list_first_devices(stacks), strict=True)
+        return tuple(self._flow.stand_in("local", stacked, first) for stacked, first in pairs)
+
+    def _list_first_devices(self, stacks: Any) -> list[int]:
+        """Return the device of each stack's first row; the second models are one stack, whatever the groups are."""
+        return [members.start for _, members in self._setup.population.members()][: len(stacks)]
 
 
 def _summarize_rows(x: PyTree) -> Any:

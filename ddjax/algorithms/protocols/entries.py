@@ -24,12 +24,12 @@ from ddjax.mixing import Compressor, check_mixing
 from ddjax.mixing.layers import is_plain_mean
 from ddjax.types import Algorithm, Device, Mixer, MixerState, Problem
 
-_CHOICES = {"reference": ("devices", "server", "none"), "predicts": ("devices", "server")}
-_REFUSED = {
-    "clock": "the simulated time does not know the order of its operations",
-    "epsilon": "the privacy accountant does not know what it computes from private examples",
-    "audit": "the attacker does not know what its messages mean",
+_CHOICES = {
+    "reference": ("devices", "server", "none"),
+    "predicts": ("devices", "server"),
+    "server_inputs": ("examples", "features"),
 }
+_REFUSED = {"audit": "the attacker does not know what its messages mean"}
 _NEW_PARAMETERS = "to change the models, write net.devices = [group._replace(params=…) for group in net.devices]"
 _ADVICE = {
     "'tuple' object does not support item assignment|can't set attribute": _NEW_PARAMETERS,
@@ -48,6 +48,7 @@ class State(NamedTuple):
       server_model: empty, or one stacked `Device`, like a group of one.
       variables: the user's variables.
       memory: the state of each call of a mixer, and of each message with error feedback.
+      second_model: empty, or one stacked `Device` with each device's second model.
     """
 
     round: jax.Array
@@ -55,6 +56,7 @@ class State(NamedTuple):
     server_model: tuple[Device, ...]
     variables: dict[str, Any]
     memory: tuple[MixerState, ...] = ()
+    second_model: tuple[Device, ...] = ()
 
 
 class Protocol(NamedTuple):
@@ -68,6 +70,8 @@ class Protocol(NamedTuple):
     server_model: str
     predicts: str
     sends_probabilities: bool
+    second_model: str
+    server_inputs: str
 
 
 def make_protocol_entry(protocol: Protocol, title: str, common_start: bool = True) -> AlgorithmEntry:
@@ -81,10 +85,14 @@ def make_protocol_entry(protocol: Protocol, title: str, common_start: bool = Tru
             raise unknown_name_error(f"value of {name}", str(value), choices)
     if protocol.state and not callable(protocol.state):
         raise InputError("the state of a protocol is a function (net) → dictionary of initial values")
-    if not isinstance(protocol.server_model, str) or (protocol.predicts == "server" and not protocol.server_model):
+    models = {"server_model": protocol.server_model, "second_model": protocol.second_model}
+    needs_server = protocol.predicts == "server" or protocol.server_inputs == "features"
+    if not all(isinstance(name, str) for name in models.values()) or (needs_server and not protocol.server_model):
         raise InputError('give the decorator a default name, as in server_model="mlp"; a run takes your own model')
+    if protocol.predicts == "server" and protocol.server_inputs == "features":
+        raise InputError('a model of features cannot predict from examples; leave out predicts="server"')
     settings = {item.name: item.name for item in parameters[2:]} | {"_compressor": "compressor"}
-    traits = {"protocol"}
+    traits = {"protocol", "staged"}
     if protocol.reference != "none":
         settings["_reference_batch_size"] = "reference_batch_size"
     if protocol.reference == "server":
@@ -93,6 +101,10 @@ def make_protocol_entry(protocol: Protocol, title: str, common_start: bool = Tru
         traits.add("reference_labels")
     if protocol.server_model:
         settings["_server"] = "server_model"
+    if protocol.second_model:
+        settings["_second"] = "second_model"
+    if protocol.server_inputs == "features":
+        traits.add("server_on_features")
     if protocol.predicts == "server":
         traits.add("server_predicts")
     fewest_bits = 2 if protocol.sends_probabilities else 4
@@ -109,7 +121,7 @@ def make_protocol_entry(protocol: Protocol, title: str, common_start: bool = Tru
         offers="",
         traits=traits,
         refuses=_REFUSED,
-        defaults={"server_model": protocol.server_model} if protocol.server_model else {},
+        defaults={setting: name for setting, name in models.items() if name},
         title=title,
         warnings=(functools.partial(_warn_of_few_bits, bits=fewest_bits),),
     )
@@ -133,6 +145,7 @@ def _build_algorithm(
     _compressor: Compressor | None = None,
     _reference_batch_size: int = 0,
     _server: Population | None = None,
+    _second: Population | None = None,
     _common_start: bool = True,
     **parameters: Any,
 ) -> Algorithm:
@@ -148,6 +161,8 @@ def _build_algorithm(
         mixer=mixer,
         common_start=_common_start,
         needs_checks=True,
+        second=_second,
+        is_server_on_features=protocol.server_inputs == "features",
     )
 
     def blame(text: str) -> InputError:
@@ -157,7 +172,8 @@ def _build_algorithm(
         variables = call_with_parameters(protocol.state, parameters, net) if protocol.state else {}
         if not isinstance(variables, Mapping) or variables.keys() & {"round", "devices"}:
             raise blame("`state` must return a dictionary with other keys than round and devices")
-        return State(jnp.int32(0), net.devices, net._ledger.params, jax.tree.map(jnp.array, dict(variables)))
+        variables = jax.tree.map(jnp.array, dict(variables))
+        return State(jnp.int32(0), net.devices, net._ledger.params, variables, second_model=net._second)
 
     def step(state: State, net: ProtocolOperations) -> dict[str, Any]:
         rates = {name: parameters[name](state.round) for name in parameters.keys() & {"learning_rate"}}

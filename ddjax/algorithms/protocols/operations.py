@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import inspect
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -11,6 +12,7 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.protocols.sending import MessageOperations
 from ddjax.algorithms.protocols.setup import Setup
+from ddjax.algorithms.protocols.stages import Work
 from ddjax.errors import InputError
 from ddjax.learning import LossTerm, Phase, Population, RoundKeys
 from ddjax.learning.features import feature_width
@@ -19,7 +21,7 @@ from ddjax.learning.reference_phase import Compare, distill_on_reference, draw_r
 from ddjax.learning.teaching import prepare_distillation
 from ddjax.mixing.server import split_receiver
 from ddjax.stacked import fill_outside, replicate_tree, tree_shapes
-from ddjax.types import Device, Problem, PyTree
+from ddjax.types import Device, Learner, Problem, PyTree
 
 Devices = tuple[Device, ...]
 _LARGEST_NEGATIVE_MASS = 0.5  # of a target, on average; compression and tracking leave smaller ones
@@ -27,12 +29,13 @@ _LARGEST_NEGATIVE_MASS = 0.5  # of a target, on average; compression and trackin
 
 @dataclasses.dataclass(frozen=True)
 class _CountedPopulation(Population):
-    """A population whose local training passes through `record(devices, (new devices, phase))`."""
+    """A population whose local training is a call of `run`."""
 
-    record: Any = dataclasses.field(default=None, kw_only=True, repr=False)
+    run: Any = dataclasses.field(default=None, kw_only=True, repr=False)
 
-    def train(self, key: jax.Array, round: jax.Array, devices: Devices, *arguments: Any, **options: Any) -> Any:
-        return self.record(devices, super().train(key, round, devices, *arguments, **options))
+    def train(self, *arguments: Any, **options: Any) -> Any:
+        call = inspect.signature(Population.train).bind(self, *arguments, **options)
+        return self.run(**{name: value for name, value in call.arguments.items() if name != "self"})
 
 
 class ProtocolOperations(MessageOperations):
@@ -40,11 +43,14 @@ class ProtocolOperations(MessageOperations):
 
     A message is an array or a pytree of arrays. The parameters of a model in it are compressed together, and any other
     array of floats on its own. Integers, Booleans and single numbers arrive exactly. A protocol is refused if a device
-    or the server uses what it has not received, as in `x.mean(0)`. The operations that send share these arguments:
+    or the server uses what it has not received, as in `x.mean(0)`. Under an unbiased compressor, the server
+    sends arrays other than models with at least eight bits, unless it uses error feedback, because no average reduces
+    their error. The operations that send share these arguments:
 
-    - `mask`: Booleans `[N]`, the devices that send to the server or the neighbours, or that receive from the server. In
-      `gather` and `answer`, Booleans `[N, M]` mark rows of arrays `[N, M, …]`, and add a bit per row to a message. In
-      `gather`, a mask `[1, M]` is known to all, and costs nothing.
+    - `*arrays`: further parts of the message; the result is then a tuple.
+    - `mask`: Booleans `[N]`, the devices that send to the server or the neighbours, or that receive from the server, or
+      one Boolean for all. In `gather` and `answer`, Booleans `[N, M]` or `[N, M, 1]` mark rows of arrays `[N, M, …]`,
+      and add a bit per row to a message. In `gather`, a mask `[1, M]` is known to all, and costs nothing.
     - `group`: an index into `devices`. The arrays then have rows only for the devices of that architecture.
     - `name`: what a run and its `links.csv` call the message.
     - `error_feedback`: whether the sender adds the compression error to its next message, which suits updates.
@@ -60,8 +66,9 @@ class ProtocolOperations(MessageOperations):
         super().__init__(setup, keys, state, problem)
         fields = {field.name: getattr(setup.population, field.name) for field in dataclasses.fields(Population)}
         # A reference cycle would keep the data in memory after the run.
-        record = functools.partial(type(self)._record_training, weakref.proxy(self))
-        self.population: Population = _CountedPopulation(**fields, record=record)
+        run = functools.partial(type(self)._run_training, weakref.proxy(self), setup.population)
+        self.population: Population = _CountedPopulation(**fields, run=run)
+        self._second: Devices = getattr(state, "second_model", ())
         self._term_loss = self._distillation_loss = jnp.zeros(setup.population.size)
         self._has_negative_targets: Any = False
 
@@ -88,6 +95,23 @@ class ProtocolOperations(MessageOperations):
         params = cast_like("net.server_params", params, self.server_params)
         self._update(params=(model._replace(params=replicate_tree(params, 1)),))
 
+    @property
+    def second_params(self) -> PyTree:
+        """The stacked parameters `[N, …]` of the devices' second models; you may assign to them."""
+        _, (model,) = self._select_models(second=True)
+        return model.params
+
+    @second_params.setter
+    def second_params(self, params: PyTree) -> None:
+        _, (model,) = self._select_models(second=True)
+        self._second = (model._replace(params=cast_like("net.second_params", params, model.params)),)
+
+    @property
+    def second_learner(self) -> Learner:
+        """The functions of ONE second model, such as `outputs(params, x)` for a loss term."""
+        population, _ = self._select_models(second=True)
+        return population.groups[0].learner
+
     def predict(
         self,
         logits: bool = False,
@@ -97,6 +121,7 @@ class ProtocolOperations(MessageOperations):
         devices: Any = None,
         group: int | None = None,
         server: bool = False,
+        second: bool = False,
     ) -> jax.Array:
         """Compute the soft decisions `[N, b, K]` on the round's examples, in evaluation mode.
 
@@ -107,16 +132,19 @@ class ProtocolOperations(MessageOperations):
           devices: other models in the format of the attribute `devices`, such as those that the server has received.
           group: an index into `devices`, whose models alone predict.
           server: whether the server's model predicts; the result is then `[b, K]`.
+          second: whether the devices' second models predict.
         """
         if logits and features:
             raise InputError("net.predict returns either logits or features; call it twice")
-        population, models = self._select_models(server)
+        population, models = self._select_models(server, second)
         models = tuple(devices or models)
+        x = self._read_inputs(x, server, is_at_server=server or devices is not None)
+        if not server and (devices is None or self._setup.has_graph or not self._setup.is_reference_at_server):
+            self._note_work(Work("phase", population, len(x), group=group))
         if group is not None:
             self._find_rows(group)
             population = dataclasses.replace(population, groups=[population.groups[group]])
             models = (models[group],)
-        x = self._read_inputs(x, is_at_server=server or devices is not None)
         outputs = self._predict(population, models, x, logits, self._measure_features(population) if features else 0)
         return outputs[0] if server else outputs
 
@@ -127,13 +155,17 @@ class ProtocolOperations(MessageOperations):
         arrays: PyTree = None,
         correct: Correct | None = None,
         corrections: tuple[PyTree, ...] | None = None,
+        second: bool = False,
     ) -> PyTree:
-        """Take the local steps; return what the loss `term` has collected. `Population.train` has the arguments."""
-        if corrections is not None and (
-            not isinstance(corrections, tuple | list) or len(corrections) != len(self.devices)
-        ):
+        """Take the local steps; return what the loss `term` has collected. `Population.train` has the arguments.
+
+        With `second`, the devices' second models take the steps. Under differential privacy, `correct` gets the noisy
+        gradient, and a `term` is refused.
+        """
+        population, models = self._select_models(second=second)
+        if corrections is not None and (not isinstance(corrections, tuple | list) or len(corrections) != len(models)):
             raise InputError("corrections must be a list with a stacked pytree for each group in net.devices")
-        return self._train(self._setup.population, term=term, arrays=arrays, correct=correct, corrections=corrections)
+        return self._train(population, term=term, arrays=arrays, correct=correct, corrections=corrections)
 
     def distill(
         self,
@@ -144,11 +176,12 @@ class ProtocolOperations(MessageOperations):
         *,
         x: Any = None,
         server: bool = False,
+        second: bool = False,
     ) -> None:
         """Train on the round's examples alone, as `ConsensusOperations.distill` does; `predict` has the keywords."""
-        population, _ = self._select_models(server)
-        x = self._read_inputs(x, is_at_server=server)
-        shape = population.size, len(x), population.outputs_count(self.problem)
+        population, _ = self._select_models(server, second)
+        x = self._read_inputs(x, server, is_at_server=server)
+        shape = population.size, len(x), self._count_outputs()
         if jnp.shape(targets) != (expected := shape[1:] if server else shape):
             raise InputError(f"net.distill needs targets {[*expected]}, got {[*jnp.shape(targets)]}")
         targets = jnp.reshape(targets, shape).astype(float)
@@ -162,6 +195,8 @@ class ProtocolOperations(MessageOperations):
             active = reached if active is None else active & reached
         if not loss:
             self._check_probabilities(population, targets)
+        if not server:
+            self._note_work(Work("digest", population, epochs * len(x)))
         self._distill(population, x, *prepare_distillation(population, targets, loss, weights), epochs, active)
 
     def _draw(self, examples: Any) -> Any:
@@ -170,14 +205,40 @@ class ProtocolOperations(MessageOperations):
             return None
         return draw_reference(self._keys.reference, self.problem._replace(reference=examples), count)
 
-    def _select_models(self, server: bool) -> tuple[Population, Devices]:
-        if not server:
+    def _select_models(self, server: bool = False, second: bool = False) -> tuple[Population, Devices]:
+        if server and second:
+            raise InputError("only devices have second models; give either server=True or second=True")
+        if not (server or second):
             return self._setup.population, self.devices
-        if not self._setup.server:
-            raise InputError('the server has no model; name one, as in @ddjax.protocol(server_model="mlp")')
-        return self._setup.server, self._ledger.params
+        if server and self._setup.server:
+            return self._setup.server, self._ledger.params
+        if second and self._setup.second:
+            return self._setup.second, self._second
+        holder, setting = (
+            ("the server has no", "server_model") if server else ("devices have no second", "second_model")
+        )
+        raise InputError(f'{holder} model; name one, as in @ddjax.protocol({setting}="mlp")')
 
-    def _read_inputs(self, x: Any, is_at_server: bool) -> jax.Array:
+    def _get_models(self, population: Population) -> Devices:
+        return self._select_models(population is self._setup.server, population is self._setup.second)[1]
+
+    def _set_models(self, population: Population, models: Devices) -> None:
+        if population is self._setup.server:
+            self._update(params=models)
+        elif population is self._setup.second:
+            self._second = models
+        else:
+            self.devices = models
+
+    def _count_outputs(self) -> int:
+        return self._setup.population.outputs_count(self.problem)
+
+    def _note_work(self, work: Work) -> None:
+        """Let a dry run know what the devices compute."""
+
+    def _read_inputs(self, x: Any, server: bool, is_at_server: bool) -> jax.Array:
+        if x is None and server and self._setup.is_server_on_features:
+            raise InputError("the server's model takes features; give those that the server has received as `x`")
         if x is None and (
             not self._setup.reference_batch_size or (self._setup.is_reference_at_server and not is_at_server)
         ):
@@ -212,27 +273,26 @@ class ProtocolOperations(MessageOperations):
             self._has_negative_targets |= negative_mass > _LARGEST_NEGATIVE_MASS
 
     def _train(self, population: Population, **options: Any) -> PyTree:
-        trained = population.train(self._choose_key("train"), self._round, self.devices, self.problem, **options)
-        self.devices, phase = self._record_training(self.devices, trained)
+        devices = self._get_models(population)
+        options |= {"key": self._choose_key("train"), "round": self._round, "problem": self.problem}
+        devices, phase = self._run_training(population, devices=devices, **options)
+        self._set_models(population, devices)
         return phase.collected
 
-    def _record_training(self, devices: Devices, trained: tuple[Devices, Phase]) -> tuple[Devices, Phase]:
-        _, phase = trained
+    def _run_training(self, population: Population, **arguments: Any) -> tuple[Devices, Phase]:
+        devices, phase = population.train(**arguments)
         self._count_steps(phase.steps, phase.loss)
         self._term_loss += phase.distillation_loss
-        return trained
+        return devices, phase
 
     def _count_steps(self, steps: jax.Array, loss: jax.Array) -> None:
         self._update(gradients=self._ledger.gradients + steps, loss=self._ledger.loss + loss)
 
     def _distill(self, population: Population, x: Any, targets: Any, loss: Compare, epochs: int, active: Any) -> None:
-        is_server = population is self._setup.server
-        arguments = self._choose_key("mix"), self._round, self._select_models(is_server)[1], self.problem
+        arguments = self._choose_key("mix"), self._round, self._get_models(population), self.problem
         models, mean_loss = distill_on_reference(population, *arguments, x, targets, loss, epochs, active)
-        if is_server:
-            self._update(params=models)
-        else:
-            self.devices = models
+        self._set_models(population, models)
+        if population is not self._setup.server:
             self._distillation_loss += mean_loss
 
 

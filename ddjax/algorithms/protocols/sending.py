@@ -9,12 +9,12 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.consensus.gathering import check_gathering, deliver
-from ddjax.algorithms.messages.ledger import Kind, TraceGuard, open_ledger
+from ddjax.algorithms.messages.ledger import Kind, TraceGuard, normalize_weights, open_ledger
 from ddjax.algorithms.protocols.setup import Setup
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys
 from ddjax.mixing.base import renew_rows
-from ddjax.mixing.compression import require_contraction
+from ddjax.mixing.compression import Compressor, require_contraction
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.layers import replace_layer
 from ddjax.mixing.messages import (
@@ -27,7 +27,7 @@ from ddjax.mixing.messages import (
     price_mixing,
     split_kinds,
 )
-from ddjax.mixing.predictions import adapt_compression
+from ddjax.mixing.predictions import ANSWER_BITS, adapt_compression, choose_answer_compressor
 from ddjax.mixing.server import server_mean, split_receiver
 from ddjax.networks import NetworkRound
 from ddjax.stacked import (
@@ -78,52 +78,63 @@ class MessageOperations:
     def upload(
         self,
         x: PyTree,
-        *,
+        *arrays: PyTree,
         mask: Any = None,
+        weights: Any = None,
+        fill: float | None = None,
         group: int | None = None,
         name: str = "",
-        weights: Any = None,
         error_feedback: bool = False,
     ) -> PyTree:
         """Send `x` `[N, …]` to the server; return the mean of what arrives (or zero), or a robust rule's result.
 
         `weights` `[N]`, such as `net.problem.private_counts`, make the mean a weighted one; the server must know them.
+        With `fill`, the mean is over all devices, and those whose message does not arrive count with this value.
         """
+        x = _join(x, arrays)
         values, arrived = self._transmit("up", x, self._read_mask(mask, 1), group, name, error_feedback)
         values = jax.tree.map(lambda leaf: leaf.astype(working_dtype()), values)
         if rule := split_receiver(self._setup.population.heard)[1]:
             reached = self._spread(True if arrived is None else arrived, group, bool)
             values = rule(self.key(), self._round, values, reached, self._find_rows(group))
+        if fill is not None:
+            values = jax.tree.map(lambda leaf: fill_outside(arrived, leaf, fill), values)
+            arrived = None
         if weights is None:
             return jax.tree.map(lambda leaf: server_mean(leaf, arrived), values)
-        if jnp.shape(weights) != self.participants.shape:
-            raise InputError(f"weights must have the shape {[*self.participants.shape]}, got {[*jnp.shape(weights)]}")
-        shares = fill_outside(arrived, jnp.asarray(weights, float)[self._find_rows(group)], 0)
-        values = jax.tree.map(lambda leaf: fill_outside(arrived, leaf, 0), values)
-        return weighted_sum(shares / jnp.where(shares.any(), shares.sum(), 1), values)
+        shares = normalize_weights(weights, len(self.participants), arrived, self._find_rows(group))
+        return weighted_sum(shares, jax.tree.map(lambda leaf: fill_outside(arrived, leaf, 0), values))
 
     def broadcast(
-        self, x: PyTree, *, mask: Any = None, group: int | None = None, name: str = "", error_feedback: bool = False
+        self,
+        x: PyTree,
+        *arrays: PyTree,
+        mask: Any = None,
+        group: int | None = None,
+        name: str = "",
+        error_feedback: bool = False,
     ) -> PyTree:
         """Send the server's `x` `[…]` to the devices, and return `[N, …]`, with zeros where nothing arrives."""
-        return self._send_down(replicate_tree(x, 1), self._read_mask(mask, 1), group, name, error_feedback)
+        message = replicate_tree(_join(x, arrays), 1)
+        return self._send_down(message, self._read_mask(mask, 1), group, name, error_feedback)
 
     def average(
         self,
         x: PyTree,
-        *,
+        *arrays: PyTree,
         mask: Any = None,
+        weights: Any = None,
         group: int | None = None,
         name: str = "",
-        weights: Any = None,
         error_feedback: bool = False,
     ) -> PyTree:
         """Upload `x` `[N, …]`, and broadcast its mean; a device that receives nothing keeps its row."""
+        x = _join(x, arrays)
         options: dict[str, Any] = {"mask": mask, "group": group, "name": name, "error_feedback": error_feedback}
         means = self.broadcast(self.upload(x, weights=weights, **options), **options)
         return jax.tree.map(partial(fill_outside, self._mark_arrivals(self._read_mask(mask, 1), group)), means, x)
 
-    def gather(self, x: PyTree, *, mask: Any = None, group: int | None = None, name: str = "") -> tuple[PyTree, PyTree]:
+    def gather(self, x: PyTree, mask: Any = None, *, group: int | None = None, name: str = "") -> tuple[PyTree, PyTree]:
         """Send `x` `[N, …]`, and return the single messages with their weights, as `ConsensusOperations.gather` does.
 
         At the server, the messages are `[1, N, …]`. With a graph, they go to the neighbours, and are `[N, d, …]`. The
@@ -148,20 +159,22 @@ class MessageOperations:
 
         return jax.tree.transpose(jax.tree.structure(x), None, jax.tree.map(receive, x, decoded))
 
-    def answer(self, x: PyTree, *, mask: Any = None, group: int | None = None, name: str = "") -> PyTree:
+    def answer(self, x: PyTree, mask: Any = None, *, group: int | None = None, name: str = "") -> PyTree:
         """Send the server's `x` `[N, …]`, or `[1, …]` for all devices; return `[N, …]` as `broadcast` does."""
         return self._send_down(x, self._read_mask(mask, 2), group, name)
 
-    def mix(self, x: PyTree, *, mask: Any = None, rule: Callable | None = None, name: str = "") -> PyTree:
+    def mix(self, x: PyTree, *arrays: PyTree, mask: Any = None, rule: Callable | None = None, name: str = "") -> PyTree:
         """Send `x` `[N, …]` to the neighbours, and combine the messages with the run's mixer; by default, return `W x`.
 
         Args:
           x: the devices' values. Parameters are compressed as in D-SGD, and other arrays as in a consensus rule.
+          *arrays: further values.
           mask: Booleans `[N]`, the devices whose links are used, or one Boolean that says whether anything is sent.
             The other devices keep their rows. A mixer that needs a fixed graph or a server takes only one Boolean.
           rule: an aggregation rule as in `mixer_from_rule`, which takes the place of the mixer.
           name: what a run calls the message.
         """
+        x = _join(x, arrays)
         mixer = self._setup.mixer
         if not self._setup.has_graph:
             raise InputError("net.mix needs neighbours; write @ddjax.protocol(graph=True), or use net.average")
@@ -268,13 +281,15 @@ class MessageOperations:
         sent = self._select_members(mask, group)
         self._check_rows(direction, x, sent.shape)
         arrived = self._mark_arrivals(mask, group)
+        has_feedback = error_feedback and self._setup.compressor
         if sent.ndim > 1:
             decoded, price = self._encode_rows(direction, x, sent, is_shared=len(mask) < len(self.participants))
-        elif error_feedback and self._setup.compressor:
+        elif has_feedback:
             decoded, price = self._encode_with_feedback(x, None if direction == "down" else arrived)
         else:
-            decoded, price = self._encode(x)
-        messages = price.describe(name or _describe_arrays(x))
+            decoded, price = self._encode(direction, x)
+        is_more_precise = not has_feedback and self._choose_compressor(direction, x) is not self._setup.compressor
+        messages = price.describe(name or _describe_arrays(x), f"bits:{ANSWER_BITS}" if is_more_precise else None)
         for form, counts in price.count_forms(sent).items():
             self._count(direction, messages[form], self._route(direction, self._spread(counts, group, jnp.int32)))
         if direction == "down":
@@ -292,9 +307,18 @@ class MessageOperations:
             text += "; send the parameters of each architecture to the server on their own, with group=0, group=1, …"
         raise InputError(text)
 
-    def _encode(self, x: PyTree, rows: Any = None, **options: Any) -> tuple[PyTree, Price]:
+    def _choose_compressor(self, direction: str, x: PyTree) -> Compressor | None:
+        """Return the run's compressor, or a more precise one for the server's arrays, as in a consensus rule."""
+        compressor = self._setup.compressor
+        parts = jax.tree.leaves(x, is_leaf=self._setup.is_model)
+        if direction != "down" or not (compressor and compressor.variance) or any(map(self._setup.is_model, parts)):
+            return compressor
+        return choose_answer_compressor(compressor, max(leaf[0].size for leaf in parts))
+
+    def _encode(self, direction: str, x: PyTree, rows: Any = None, **options: Any) -> tuple[PyTree, Price]:
         setup = self._setup
-        compressor = setup.compressor and setup.fit_to_outputs(setup.compressor, self.problem)
+        compressor = self._choose_compressor(direction, x)
+        compressor = compressor and setup.fit_to_outputs(compressor, self.problem)
         key = self.key() if compressor and not setup.shares_key else self._keys.mix
         defaults: dict[str, Any] = {"shares_key": setup.shares_key}
         if setup.needs_checks:  # each message of a built-in protocol is of one kind
@@ -304,9 +328,10 @@ class MessageOperations:
     def _encode_rows(self, direction: str, x: PyTree, rows: jax.Array, is_shared: bool) -> tuple[PyTree, Price]:
         """Encode the marked rows; if the mask `is_shared` by all devices, they need not send it."""
         if direction != "down":
-            return self._encode(x, rows, sends_mask=not is_shared)
+            return self._encode(direction, x, rows, sends_mask=not is_shared)
         count = len(jax.tree.leaves(x)[0]) if is_shared else len(rows)
-        return self._encode(_broadcast_rows(x, count), rows[:count], shares_key=True)  # equal answers stay equal
+        # With one key, equal answers stay equal.
+        return self._encode(direction, _broadcast_rows(x, count), rows[:count], shares_key=True)
 
     def _encode_with_feedback(self, x: PyTree, arrived: Any) -> tuple[PyTree, Price]:
         setup = self._setup
@@ -335,19 +360,23 @@ class MessageOperations:
         links = self._network.sent
         return links.links() * counts[links.pairs()[1]] if direction == "peer" else counts
 
-    def _count(self, direction: str, message: Message, counts: jax.Array) -> None:
+    def _count(self, direction: str, message: Message, counts: jax.Array) -> str:
+        """Count messages, and return the name of their kind."""
         name = message.content if message.form in (WHOLE, ROW) else f"{message.content} ({message.form})"
         if self._messages.setdefault((direction, name), message).size != message.size:
             name += f" of {message.size:,} bytes"
             self._messages[direction, name] = message
         messages = self._ledger.messages
         self._update(messages=messages | {(direction, name): messages.get((direction, name), 0) + counts})
+        return name
 
     def _read_mask(self, mask: Any, most_axes: int) -> Any:
         if mask is None or mask is self.participants:  # only participants send anyway, and lost messages count
             return None
-        mask = jnp.asarray(mask)
         size = len(self.participants)
+        mask = jnp.asarray(mask) if jnp.ndim(mask) else jnp.full(size, mask)
+        if mask.shape[2:] == (1,):  # as in a consensus rule
+            mask = mask[..., 0]
         lengths = [(size,), (1,)] if mask.ndim == 2 else [(size,)]
         if mask.dtype != bool or mask.shape[:1] not in lengths or mask.ndim > most_axes:
             hint = "only net.gather and net.answer take a second axis"
@@ -386,6 +415,10 @@ class MessageOperations:
     def _update(self, **changes: Any) -> None:
         self._guard.check()
         self._ledger = self._ledger._replace(**changes)
+
+
+def _join(x: PyTree, arrays: tuple[PyTree, ...]) -> PyTree:
+    return (x, *arrays) if arrays else x
 
 
 def _make_zeros(shapes: PyTree) -> PyTree:

@@ -24,6 +24,8 @@ class Setup:
       mixer: the run's mixer, with its compressor and its attack; `None` without a graph.
       common_start: whether the models of one architecture start equal.
       needs_checks: whether the protocol is a user's, whose messages and targets are checked.
+      second: a population with one group, which has each device's second model, or `None`.
+      is_server_on_features: whether the inputs of the server's model are the features of the devices' models.
     """
 
     population: Population
@@ -36,11 +38,13 @@ class Setup:
     mixer: Mixer | None = None
     common_start: bool = False
     needs_checks: bool = False
+    second: Population | None = None
+    is_server_on_features: bool = False
 
     def is_model(self, x: PyTree) -> bool:
         """Return whether a pytree has the structure of the parameters of a device or of the server."""
-        devices = (*self.population.shapes, *(self.server.shapes if self.server else ()))
-        return jax.tree.structure(x) in [jax.tree.structure(group.params) for group in devices]
+        groups = [group for models in (self.population, self.server, self.second) if models for group in models.shapes]
+        return jax.tree.structure(x) in [jax.tree.structure(group.params) for group in groups]
 
     def fit_to_outputs(self, compressor: Compressor, problem: Problem) -> Compressor:
         """Let a compressor for classes treat each position on its own, and leave other arrays as they are."""

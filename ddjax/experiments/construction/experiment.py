@@ -15,6 +15,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding, strategies
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import end_handover, hand_over_results, is_sharing
+from ddjax.backend.mistakes import explain_mistakes
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
 from ddjax.data.owners import place_owners
@@ -379,7 +380,8 @@ class _Assembler(NamedTuple):
         speeds = None
         if self.profiles:  # the operations of a convolution do not depend on its execution strategy
             plain = dataclasses.replace(settings, convolution="native")
-            speeds = build_timing(settings, problem, self.build_population(plain), self.profiles)
+            stages = self._list_stages(plain, problem) if "staged" in settings.entry.traits else ()
+            speeds = build_timing(settings, problem, self.build_population(plain), self.profiles, stages)
         if is_timed(settings.entry, settings):
             problem = problem._replace(timing=speeds)
             speeds = None
@@ -398,6 +400,12 @@ class _Assembler(NamedTuple):
             private_steps=self.private_steps,
             recipe=Recipe(self.shapes, tree_shapes(problem), self.groups, self.hyperparameters, make),
         )
+
+    def _list_stages(self, settings: Record, problem: Problem) -> Any:
+        arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters, self.black
+        list_stages = factory.build_algorithm(settings, *arguments).list_stages
+        with jax.set_mesh(self.mesh), explain_mistakes():
+            return list_stages(problem) if list_stages else ()
 
     def _find_simulation(
         self, settings: Record, problem: Problem, placed: Problem | None, speeds: Any

@@ -36,6 +36,7 @@ from ddjax.learning import (
     with_sharpness_awareness,
 )
 from ddjax.learning.draws import count_from_fraction, with_full_batches
+from ddjax.learning.features import feature_width
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.noise import with_gradient_noise
 from ddjax.learning.optimizer_kinds import measure_sgd
@@ -75,7 +76,7 @@ from ddjax.settings.settings import select_fields
 from ddjax.settings.usage import entry_parameters, is_timed, select_entry
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.stacked import expand_like
-from ddjax.types import Algorithm, Device, Learner, Mixer, Problem
+from ddjax.types import Algorithm, Device, Learner, Mixer, Problem, working_dtype
 
 Hyperparameters = Mapping[str, Any]
 OPTIONAL = select_fields(lambda field: field.is_omitted_at_zero).keys()
@@ -218,8 +219,10 @@ def build_models(
 ) -> dict[Architecture, Constructor]:
     """Build the constructor of each architecture that the devices have, including those of a proxy and a server."""
     architectures = [(name, group.view) for group in groups for name in (group.model, settings.proxy) if name]
-    if settings.server_model:
+    if settings.server_model and "server_on_features" not in settings.entry.traits:
         architectures.append((settings.server_model, WHOLE_INPUT))
+    if settings.second_model:
+        architectures.append((settings.second_model, groups[0].view))
     return {key: _build_model(settings, problem, outputs, key, groups[0].customization) for key in architectures}
 
 
@@ -405,7 +408,13 @@ def build_algorithm(
     arguments = _factory_arguments(settings, problem, values, steps, server_tree)
     if "protocol" in entry.traits and settings.server_model:
         central = [groups[0]._replace(model=settings.server_model, size=1, view=WHOLE_INPUT)]
-        arguments["_server"] = build_population(settings, problem, outputs, central, values, black=black)
+        inputs = _replace_by_features(problem, devices) if "server_on_features" in entry.traits else problem
+        arguments["_server"] = build_population(settings, inputs, outputs, central, values, black=black)
+    if "protocol" in entry.traits and settings.second_model:
+        if len({group.view for group in groups}) > 1:
+            raise InputError("second models need devices with the same inputs; leave out feature views and encoders")
+        second_group = groups[0]._replace(model=settings.second_model, size=devices.size)
+        arguments["_second"] = build_population(settings, problem, outputs, [second_group], values, black=black)
     mixers = {}
     if _exchanges_parameters(settings):
         second_values = {**values, "choco_step_size": values["parameter_choco_step_size"]}
@@ -439,6 +448,15 @@ def build_algorithm(
     if entry.averages or (_exchanges_parameters(settings) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(_average_model, devices, senders.honest)
     return built._replace(extras={**built.extras, **evaluated}, mixers=mixers)
+
+
+def _replace_by_features(problem: Problem, devices: Population) -> Problem:
+    """Return the shapes of a problem whose inputs are the features of the devices' models."""
+    widths = {feature_width(group.learner, problem, 'server_inputs="features"') for group in devices.groups}
+    if len(widths) > 1:
+        raise InputError(f"the server's model needs features of one width, but the devices have {sorted(widths)}")
+    features: Any = jax.ShapeDtypeStruct((len(problem.x), *widths), working_dtype())
+    return problem._replace(x=features)
 
 
 def _build_step_sizes(settings: Record, name: str, initial: Any, steps: int = 1) -> optax.Schedule:

@@ -128,7 +128,8 @@ def training_examples(settings: Record) -> int:
 def _model_names(settings: Record) -> list[str]:
     """Return the names of the models that devices have."""
     names = [partition_spec(group)[0] for group in settings.models.split("+")]
-    return [*dict.fromkeys([*names, *filter(None, [settings.proxy, settings.server_model])])]
+    further = settings.proxy, settings.server_model, settings.second_model
+    return [*dict.fromkeys([*names, *filter(None, further)])]
 
 
 def _tokenizer_name(model: str) -> str:
@@ -160,7 +161,7 @@ def _adapt_to_pretrained(settings: Record, dataset: data.Dataset, source: str) -
         return dataset
     readers = tokenizer_names(settings)
     if len(readers) > 1:
-        flags = ["reference_dataset", "proxy", "server_model", "weights"]
+        flags = ["reference_dataset", "proxy", "server_model", "second_model", "weights"]
         if dataset.next_token:
             flags.insert(0, "task")
         for flag in flags:

@@ -14,7 +14,7 @@ from ddjax.settings.record import Record
 
 def record_models(settings: Record) -> dict[str, Any]:
     """Return the metadata `pretrained` of a run, with the `Origin` of each pretrained model; empty without any."""
-    names = *list_models(settings.values()), settings.server_model
+    names = *list_models(settings.values()), settings.server_model, settings.second_model
     origins = {name: load_pretrained(name).origin for name in names if is_pretrained(name)}
     records = {name: origin._asdict() | {"digests": dict(origin.digests)} for name, origin in origins.items()}
     return {"pretrained": records} if records else {}

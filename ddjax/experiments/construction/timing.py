@@ -1,6 +1,7 @@
 """Speeds of the devices of an experiment, from its hardware profiles and the FLOPs of a round."""
 
-from collections.abc import Callable, Mapping
+import collections
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -10,6 +11,7 @@ import numpy as np
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.dry_runs import DryRuns, RuleOutline
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
+from ddjax.algorithms.protocols.stages import Transfer, Work
 from ddjax.backend.footprint import matmul_flops
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.experiments.construction.factory import build_mixer, collect_hyperparameters
@@ -23,12 +25,24 @@ from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERV
 from ddjax.types import Problem, working_dtype
 
 
-def build_timing(settings: Record, problem: Problem, population: Population, profiles: Mapping[str, Profile]) -> Timing:
+def build_timing(
+    settings: Record,
+    problem: Problem,
+    population: Population,
+    profiles: Mapping[str, Profile],
+    stages: Sequence[Work | Transfer] = (),
+) -> Timing:
     """Build the `Timing` that simulates how long each device computes and communicates on the hardware `profiles`.
 
     The models of `population` must use the convolution strategy `native`, so that their FLOPs are counted correctly.
+    The `stages` of a protocol replace what the algorithm's entry says about its work and its order.
     """
-    step, phase, digest = count_device_flops(settings, problem, population)
+    if stages:
+        (step, phase, digest), order, shares = _follow_stages(settings, problem, stages)
+    else:
+        step, phase, digest = count_device_flops(settings, problem, population)
+        order = stage_order(settings, _outline_consensus(settings, problem, population))
+        shares = None
 
     def table(values: Callable[[Profile], Any]) -> np.ndarray:
         return np.stack([np.broadcast_to(values(p), population.size) for p in profiles.values()], 1).astype(
@@ -47,9 +61,66 @@ def build_timing(settings: Record, problem: Problem, population: Population, pro
         radio_watts=table(lambda profile: profile.radio_watts),
         links=problem.network.ends(np.ones(links.shape)) if len(links.shape) == 1 else None,
         digest=table(lambda profile: digest / profile.gflops / 1e9),
-        order=stage_order(settings, _outline_consensus(settings, problem, population)),
+        order=order,
+        shares=shares,
         jitter=table(lambda profile: profile.jitter) if any(np.any(p.jitter) for p in profiles.values()) else None,
     )
+
+
+def _follow_stages(settings: Record, problem: Problem, stages: Sequence[Work | Transfer]) -> tuple[Any, Any, Any]:
+    """Return the FLOPs of a protocol as `count_device_flops` does, followed by `Timing.order` and `Timing.shares`."""
+    populations = {id(item.models): item.models for item in stages if isinstance(item, Work)}
+    passes = {key: _count_pass_flops(settings, problem, models) for key, models in populations.items()}
+    flops: dict[str, list[np.ndarray]] = {"steps": [], "phase": [], "digest": []}
+    totals: dict[tuple[str, str], float] = collections.defaultdict(float)
+    merged: list[tuple[str, dict[str, float]]] = []  # consecutive messages in one direction travel together
+    for item in stages:
+        kind, amount = "", 1.0
+        if isinstance(item, Transfer):
+            kind = item.kind
+        else:
+            flops[item.stage].append(_count_work_flops(item, problem, *passes[id(item.models)]))
+            amount = float(flops[item.stage][-1].sum()) or 1.0
+        if not merged or merged[-1][0] != item.stage:
+            merged.append((item.stage, collections.defaultdict(float)))
+        merged[-1][1][kind] += amount
+        totals[item.stage, kind] += amount
+    shares = tuple(tuple((kind, part / totals[stage, kind]) for kind, part in parts.items()) for stage, parts in merged)
+    step, phase, digest = (sum(parts, np.zeros(len(problem.private_counts))) for parts in flops.values())
+    return (step / max(len(flops["steps"]), 1), phase, digest), tuple(stage for stage, _ in merged), shares
+
+
+def _count_work_flops(work: Work, problem: Problem, forward: np.ndarray, training: np.ndarray) -> np.ndarray:
+    """Return each device's FLOPs for one local step or for any other work, given those of its passes."""
+    if work.stage == "steps":
+        return _count_examples_per_step(work.models, problem) * training
+    examples = work.examples + work.passes_over_private * np.asarray(problem.private_counts)
+    takes_part = np.zeros(len(forward))
+    takes_part[slice(None) if work.group is None else work.models.members()[work.group][1]] = 1
+    return takes_part * examples * (forward if work.stage == "phase" else training)
+
+
+def _count_examples_per_step(population: Population, problem: Problem) -> np.ndarray:
+    steps = np.array([population.steps_per_round(int(count)) for count in problem.private_counts])
+    return np.asarray(population.examples_per_round(problem)) / steps
+
+
+def _count_pass_flops(settings: Record, problem: Problem, population: Population) -> np.ndarray:
+    """Return the FLOPs `[2, N]` per example: of the forward pass that computes messages, and of a training step."""
+    example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
+    passes: list[tuple[float, float]] = []
+    models = [group.model for group in device_groups(settings) for _ in range(group.size)]
+    for learner, count, _ in population.groups:
+        step_flops = 0.0
+        for part in filter(None, (learner, learner.proxy)):  # a proxy model, if any, computes the messages
+            device = jax.eval_shape(part.init, jax.random.key(0))
+            layers = list(matmul_flops(jax.make_jaxpr(part.predict)(device, example)))
+            # A layer needs the gradients of its weights and of its inputs; the first layer needs no input gradient.
+            step_flops += 3 * sum(layers) - (0 if MODELS[models[len(passes)]].tokens else sum(layers[:1]))
+        if "head_steps" in settings.used:  # these steps end at the last layer
+            step_flops = (step_flops + settings.head_steps * (sum(layers) + layers[-1])) / (1 + settings.head_steps)
+        passes += count * [(sum(layers), step_flops * (2 if settings.sam_radius else 1))]
+    return np.array(passes).T
 
 
 def _outline_consensus(settings: Record, problem: Problem, population: Population) -> RuleOutline | None:
@@ -94,23 +165,8 @@ def count_device_flops(
     batch = 0  # reference examples on which a device computes in a round
     if "reference_batch_size" in settings.used and "reference_at_server" not in entry.traits:
         batch = min(settings.reference_batch_size or size, size)
-    steps = np.array([population.steps_per_round(int(count)) for count in problem.private_counts])
-    examples = np.asarray(population.examples_per_round(problem)) / steps  # private examples per step
-    example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
-    # FLOPs per example: of the forward pass that computes messages, and of all passes of a step.
-    passes: list[tuple[float, float]] = []
-    models = [group.model for group in device_groups(settings) for _ in range(group.size)]
-    for learner, count, _ in population.groups:
-        step_flops = 0.0
-        for part in filter(None, (learner, learner.proxy)):  # a proxy model, if any, computes the messages
-            device = jax.eval_shape(part.init, jax.random.key(0))
-            layers = list(matmul_flops(jax.make_jaxpr(part.predict)(device, example)))
-            # A layer needs the gradients of its weights and of its inputs; the first layer needs no input gradient.
-            step_flops += 3 * sum(layers) - (0 if MODELS[models[len(passes)]].tokens else sum(layers[:1]))
-        if "head_steps" in settings.used:  # these steps end at the last layer
-            step_flops = (step_flops + settings.head_steps * (sum(layers) + layers[-1])) / (1 + settings.head_steps)
-        passes += count * [(sum(layers), step_flops * (2 if settings.sam_radius else 1))]
-    forward, step_flops = np.array(passes).T
+    examples = _count_examples_per_step(population, problem)
+    forward, step_flops = _count_pass_flops(settings, problem, population)
     if entry.reference_flops:
         backward = step_flops / (2 if settings.sam_radius else 1) - forward
         before, after = entry.reference_flops(settings, forward, backward)

@@ -26,6 +26,7 @@ from ddjax.experiments.construction.inputs import weight_files
 from ddjax.experiments.construction.weights import read_schema
 from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import COMPRESSORS, MIXERS
+from ddjax.mixing.predictions import choose_answer_compressor
 from ddjax.models import MODELS
 from ddjax.models.hub import is_pretrained
 from ddjax.models.linear import LINEAR_MODELS
@@ -355,6 +356,16 @@ def _is_changed_protocol(run: _Run) -> bool:
     """Return whether a user's protocol would get other starts in its sweep, or other messages in its run."""
     is_protocol = run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
     return is_protocol and bool(run.job == "sweep" or run["compressor"] or run["byzantine"] or run["message_loss"])
+
+
+def _answers_coarsely(run: _Run) -> bool:
+    """Return whether the server of a protocol may have sent arrays with an unbiased compressor below eight bits."""
+    is_protocol = run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
+    sends_arrays = is_protocol or run.algorithm in (*_SENDS_CLASS_MEANS, "fedmd", "ds_fl", "kt_pfl")
+    if not (sends_arrays and run["compressor"]) or run.has_own("compressor", COMPRESSORS):
+        return False
+    compressor = COMPRESSORS.parse(run["compressor"]).build()
+    return bool(compressor.variance) and choose_answer_compressor(compressor, 1000) is not compressor
 
 
 def _may_send_short_numbers(run: _Run) -> bool:
@@ -768,4 +779,7 @@ _CORRECTIONS = (
     ),
     Correction(14, "copies of training examples reached the new devices or the audit", _tests_on_copies),
     Correction(14, "--augment took the channels of images for their height", _augments_channels_first),
+    Correction(
+        14, "the server's arrays had fewer bits than in a consensus rule", _answers_coarsely, changes_bytes=True
+    ),
 )
