@@ -1,12 +1,14 @@
 """Schedules of step sizes over rounds, for the learning rate `η_t` and the consensus step size `ζ_t`."""
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import jax.numpy as jnp
 import optax
 
+from ddjax.calls import record_call
 from ddjax.registry import Argument, Entry, Registry, integer_in_range, number_in_range
+from ddjax.types import DERIVED
 
 
 class Schedule(NamedTuple):
@@ -20,12 +22,14 @@ class Schedule(NamedTuple):
         and `None` if the step size reaches zero or decays exponentially.
       tau: `(rounds) → float`, the time constant `τ` of the decay `(1 + t/τ)^−a`, in rounds, for a run of the given
         length.
+      call: as in `Mixer`.
     """
 
     step_sizes: Callable[[float, int], optax.Schedule]
     stretches: bool
     power: float | None
     tau: Callable[[int], float] = float
+    call: Annotated[Any, DERIVED] = None
 
 
 SCHEDULES: Registry[Entry] = Registry("schedule")
@@ -43,11 +47,13 @@ def is_complete_schedule(spec: str) -> bool:
     return spec in SCHEDULES and isinstance(SCHEDULES[spec], CompleteSchedule)
 
 
+@record_call
 def constant() -> Schedule:
     """Make the schedule that keeps the initial step size in all rounds."""
     return Schedule(lambda initial, rounds: optax.constant_schedule(initial), stretches=False, power=0.0)
 
 
+@record_call
 def inverse_power(power: float, tau: float | None = None) -> Schedule:
     """Make the schedule whose step size in round `t` is `initial / (1 + t/τ)^a`.
 
@@ -69,6 +75,7 @@ def inverse_power(power: float, tau: float | None = None) -> Schedule:
     return Schedule(step_sizes, stretches=tau is None, power=power, tau=rounds_to_double)
 
 
+@record_call
 def cosine(warmup: int = 0) -> Schedule:
     """Make the schedule whose step size in round `t` is `initial · (1 + cos(π t / rounds)) / 2`.
 
@@ -90,11 +97,13 @@ def with_warmup(step_sizes: optax.Schedule, rounds: int) -> optax.Schedule:
     return (lambda t: step_sizes(t) * jnp.minimum((t + 1) / (rounds + 1), 1)) if rounds else step_sizes
 
 
+@record_call
 def exponential(factor: float) -> Schedule:
     """Make the schedule whose step size is multiplied by `factor` after each round."""
     return Schedule(lambda initial, _: optax.exponential_decay(initial, 1, factor), stretches=False, power=None)
 
 
+@record_call
 def step_decay(factor: float, rounds: Sequence[int]) -> Schedule:
     """Make the schedule whose step size is multiplied by `factor` at each of the milestones in `rounds`."""
     return Schedule(

@@ -322,6 +322,7 @@ class Mixer(NamedTuple):
       fewest: minimum number of values that each device must combine, including its own value.
       plain_mean: the function `mix`, if that only averages what it receives. It does not describe another `mix`.
       layer: how this mixer wraps another (see `mixing.layers`); `None` if it does not say so.
+      call: the call of ddjax that has built it, by which stored runs recognize it; `None` for a user's mixer.
     """
 
     init: Callable[[PyTree, int], MixerState]
@@ -336,6 +337,7 @@ class Mixer(NamedTuple):
     fewest: int = 1
     plain_mean: Annotated[Callable | None, DERIVED] = None
     layer: Annotated[Any, DERIVED] = None
+    call: Annotated[Any, DERIVED] = None
 
 
 # In `Info.distillation_loss`, this value ends a run because its consensus rule has computed NaN. If `Info.loss` has it,

@@ -15,7 +15,7 @@ PACKAGE = Path(ddjax.__file__).parent
 TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing imports
 # Subpackages and top-level modules. Those on one line may import one another.
 LAYERS = (
-    ("types", "errors", "text", "version"),
+    ("types", "errors", "text", "version", "calls"),
     ("registry", "stacked", "schedules", "backend"),
     ("networks", "mixing", "models", "hashing"),
     ("learning",),

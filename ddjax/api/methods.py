@@ -11,6 +11,7 @@ from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
 from ddjax.algorithms.consensus.rule import STEP_SIZE, make_rule
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.protocols.entries import Protocol, make_protocol_entry
+from ddjax.calls import Call
 from ddjax.errors import InputError
 from ddjax.registry import ConfiguredEntry, Parameter, note_definition, record_registrations
 from ddjax.settings.fields import Field, Role, builtin_fields
@@ -75,7 +76,8 @@ def method(
             method, state=state, fixed_graph=fixed_graph, stochastic=stochastic, title=title, dimension=dimension
         )
     entry = make_method_entry(function, state, fixed_graph, stochastic, dimension=dimension, title=title)
-    return _register_algorithm(entry, function)
+    call = Call.of(method, function, state=state, fixed_graph=fixed_graph, stochastic=stochastic, dimension=dimension)
+    return _register_algorithm(entry, function, call)
 
 
 def protocol(
@@ -134,18 +136,28 @@ def protocol(
       >>> [*mean_teacher.parameters]
       ['epochs']
     """
-    options = state, graph, reference, reference_labels, server_model, predicts, sends_probabilities
+    options: dict[str, Any] = {
+        "state": state,
+        "graph": graph,
+        "reference": reference,
+        "reference_labels": reference_labels,
+        "server_model": server_model,
+        "server_inputs": server_inputs,
+        "second_model": second_model,
+        "predicts": predicts,
+        "sends_probabilities": sends_probabilities,
+        "common_start": common_start,
+    }
+    if function is None:
+        return partial(protocol, **options, title=title)
+    entry = make_protocol_entry(Protocol(function, **options), title)
+    return _register_algorithm(entry, function, Call.of(protocol, function, **options))
 
-    def register(function: Callable) -> AlgorithmEntry:
-        declared = Protocol(function, *options, second_model, server_inputs)
-        return _register_algorithm(make_protocol_entry(declared, title, common_start), function)
 
-    return register(function) if function else register
-
-
-def _register_algorithm(entry: AlgorithmEntry, function: Callable) -> AlgorithmEntry:
+def _register_algorithm(entry: AlgorithmEntry, function: Callable, call: Call) -> AlgorithmEntry:
     """Register a method or a protocol with the parameters of its function; it may replace an earlier one."""
     entry = _declare_parameters(entry, function)
+    vars(entry.build)["call"] = call
     with record_registrations([former for former in ALGORITHMS.entries() if former.traits & {"method", "protocol"}]):
         ALGORITHMS.add(entry)
     note_definition(entry, function)
@@ -209,11 +221,11 @@ def consensus_rule(
         "tracks_mean": tracks_mean,
         "handles_unknown": handles_unknown,
         "sends_probabilities": sends_probabilities,
-        "title": title,
     }
     if function is None:
-        return partial(consensus_rule, **attributes)
-    rule = make_rule(function, **attributes)
+        return partial(consensus_rule, **attributes, title=title)
+    rule = make_rule(function, **attributes, title=title)
+    vars(rule.build)["call"] = Call.of(consensus_rule, function, **attributes)
     defaults = _read_defaults(rule, function)
     if (step_size := defaults.pop(STEP_SIZE, None)) is not None:
         raise InputError(

@@ -3,7 +3,8 @@
 from ddjax.errors import InputError
 
 MOST_DEVICES = 10**6
-MOST_LINKS = 10**8  # of a graph, with each direction counted
+MOST_LINKS = 10**7  # of a graph, with each direction counted; NetworkX has Python objects for each
+MOST_DENSE_LINKS = 10**8  # of a graph that is built as an array
 MOST_RUNS = 10**5  # of a sweep or a study
 MOST_STEPS = 10**6  # steps, epochs or iterations of one phase of training
 MOST_ITEMS = 10**7  # examples in a minibatch or a generated set, and entries along one axis of an array
@@ -18,6 +19,6 @@ def check_count(count: float, most: int, things: str, remedy: str) -> None:
         raise InputError(f"{int(count):,} {things} exceed the limit of {most:,}; {remedy}")
 
 
-def check_links(count: float) -> None:
-    """Raise `InputError` if a graph would have more than `MOST_LINKS` links."""
-    check_count(count, MOST_LINKS, "links", "use fewer devices, or a sparser graph")
+def check_links(count: float, most: int = MOST_LINKS) -> None:
+    """Raise `InputError` if a graph would have more than `most` links."""
+    check_count(count, most, "links", "use fewer devices, or a sparser graph")

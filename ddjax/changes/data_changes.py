@@ -10,15 +10,13 @@ from ddjax.experiments.construction.experiment import current_input_digest
 from ddjax.registry import bound_objects
 from ddjax.settings.record import Record
 from ddjax.settings.usage import required_datasets
-from ddjax.version import REVISION
 
 
 def may_hide_changes(settings: Record, config: Mapping[str, Any]) -> bool:
-    """Return whether a stored run read data from a disk or with a user's code, and would read them alike today."""
+    """Return whether a stored run read data from a disk or with a user's code."""
     passed = {named.entry.name for named in bound_objects(settings.dataset) if named.digest}
     entries = [find_dataset(spec) for spec in required_datasets(settings) if spec not in passed]
-    is_comparable = config["revision"] == REVISION and "digest" in config["data"]
-    return is_comparable and not all(entry.generated for entry in entries)
+    return "digest" in config["data"] and not all(entry.generated for entry in entries)
 
 
 def check_stored_data(settings: Record, digest: str, since: str) -> None:

@@ -90,7 +90,8 @@ def _drop_repetitions(records: Mapping[str, TraceRecord]) -> dict[str, TraceReco
     for name, record in records.items():
         digests = {label: digest for label, (digest, *_) in record["objects"].items()}
         if "round" in record:
-            digests["round"] = record["round"]["fingerprint"][0]
+            round = record["round"]
+            digests["round"] = round["fingerprint"][0], round.get("contains"), round.get("variant")
         if digests or record.get("flags") or "unclear_flags" in record:
             names.setdefault(str([digests, sorted(_list_sizes(record)), record.get("flags")]), name)
     return {name: records[name] for name in names.values()}

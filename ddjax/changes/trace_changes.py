@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any, NamedTuple
 
+from ddjax.changes.round_traces import list_labels_in_round
 from ddjax.changes.traces import has_only_traced_components, list_traced_uses, list_versions
 from ddjax.errors import InputError
 from ddjax.hashing.fingerprints import Fingerprint, hash_text
@@ -53,8 +54,10 @@ def compare_traces(pairs: Iterable[tuple[TraceRecord, TraceRecord]], runs: Itera
     flags: dict[str, str] = {}
     rounds = []
     for stored, present in pairs:
-        if _has_other_round(stored, present):
+        is_equal = _compare_rounds(stored, present)
+        if is_equal is False:
             rounds.append(present["round"]["fingerprint"])
+        (equal if is_equal else undecided).update(stored.get("round", {}).get("contains", ()))
         earlier_flags = stored.get("flags", {})
         flags |= {name: x for name, x in present.get("flags", {}).items() if earlier_flags.get(name, x) != x}
         for label in filter(labels.__contains__, stored["objects"]):
@@ -75,12 +78,16 @@ def compare_traces(pairs: Iterable[tuple[TraceRecord, TraceRecord]], runs: Itera
     return TraceComparison(equal, changed, unclear, flags, hash_text(rounds) if rounds else "")
 
 
-def _has_other_round(stored: TraceRecord, present: TraceRecord) -> bool:
+def _compare_rounds(stored: TraceRecord, present: TraceRecord) -> bool | None:
+    """Return whether the rounds of two records compute the same; `None` if their traces cannot show that."""
     if "round" not in stored or "round" not in present or not _are_comparable(stored, present):
+        return None
+    if stored["round"]["context"] != present["round"]["context"]:
+        return None
+    fingerprint = Fingerprint(*present["round"]["fingerprint"])
+    if not fingerprint.matches(stored["round"]["fingerprint"]):
         return False
-    old = stored["round"]
-    new = present["round"]
-    return old["context"] == new["context"] and not Fingerprint(*new["fingerprint"]).matches(old["fingerprint"])
+    return True if fingerprint.is_complete else None
 
 
 def match_traces(name: str, first: Iterable[TraceRecord], second: Iterable[TraceRecord]) -> bool | None:
@@ -101,7 +108,7 @@ def _pair_fingerprints(label: str, first: TraceRecord, second: TraceRecord) -> l
 
 
 def _is_conclusive(label: str, first: TraceRecord, second: TraceRecord) -> bool:
-    """Return whether equal fingerprints mean equal results; ddjax 0.6 recorded none for the size of a test set."""
+    """Return whether equal fingerprints mean equal results; a metric of whole test sets needs one for their size."""
     pairs = _pair_fingerprints(label, first, second)
     needs_size = any(label in record.get("set_metrics", ()) for record in (first, second))
     return all(fingerprint.is_complete for fingerprint, _ in pairs) and (len(pairs) > 1 or not needs_size)
@@ -117,5 +124,5 @@ def _are_comparable(first: TraceRecord, second: TraceRecord) -> bool:
 def _decides_included_files(settings: Record, decided: AbstractSet[str]) -> bool:
     """Return whether a run takes nothing from its included files but objects whose labels are `decided`."""
     passed = {code.label for code in list_code(vars(settings))}
-    included = {use.label for use in list_traced_uses(settings)} - passed
+    included = {*(use.label for use in list_traced_uses(settings)), *list_labels_in_round(settings)} - passed
     return bool(decided) and included <= decided and has_only_traced_components(settings.include)

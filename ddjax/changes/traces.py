@@ -22,7 +22,7 @@ from ddjax.backend.eager import abstract_key, mute_debugging
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.strategies import tracing_for
-from ddjax.changes.round_traces import RoundTracer
+from ddjax.changes.round_traces import IN_ROUND, RoundTracer
 from ddjax.data import DATASETS
 from ddjax.errors import warn_user
 from ddjax.experiments.construction import (
@@ -121,7 +121,7 @@ def list_traced_uses(settings: Record) -> list[Use]:
 
 def has_only_traced_components(include: Iterable[str]) -> bool:
     """Return whether these included files register only components of the kinds that have fingerprints."""
-    return {named.registry for named in list_included_components(include)} <= _TRACERS.keys()
+    return {named.registry for named in list_included_components(include)} <= {*_TRACERS, *IN_ROUND}
 
 
 def list_versions(packages: Iterable[str]) -> dict[str, str]:

@@ -24,7 +24,7 @@ from ddjax.errors import InputError
 from ddjax.reports import study_page as page
 from ddjax.reports.study import Study
 from ddjax.reports.study_page import write_study
-from ddjax.storage.files import FolderLock
+from ddjax.storage.folder_lock import FolderLock
 from ddjax.studies import running
 from ddjax.studies.settings import StudySettings, study_fields
 from ddjax.sweeps.context import open_sweep

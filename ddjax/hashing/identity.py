@@ -1,8 +1,9 @@
 """The identity of a Python object in a setting, by which stored runs recognize the object.
 
 The code of a library counts by its qualified name and its arguments, which are the values that a function has captured
-and the fields of an object. A user's own code counts by its bytecode, because a class from a notebook has no source
-file, and by all that it reads. Of a configuration such as `args`, only the attributes that the code names count.
+and the fields of an object. A component of ddjax counts by the `Call` that has built it. A user's own code counts by
+its bytecode, because a class from a notebook has no source file, and by all that it reads. Of a configuration such as
+`args`, only the attributes that the code names count.
 
 Stored runs are compared with these hashes, so a change to the traversal needs a migration.
 """
@@ -26,6 +27,7 @@ from typing import Any, NamedTuple, get_args
 import jax
 import numpy as np
 
+from ddjax.calls import Call
 from ddjax.hashing import libraries
 from ddjax.hashing.libraries import is_library, is_library_file
 from ddjax.models.recognition import is_torch
@@ -153,6 +155,8 @@ class _Walk:
             self._add(str(value), part)
         elif isinstance(value, Instance):
             self._visit_instance(value.kind, value.fields, part)
+        elif isinstance(value, tuple | functools.partial) and isinstance(getattr(value, "call", None), Call):
+            self._visit_component(value, part)
         elif isinstance(value, tuple) and hasattr(value, "_fields"):
             self._visit_instance(type(value), _read_tuple_fields(value), part)
         elif isinstance(value, tuple):
@@ -231,6 +235,16 @@ class _Walk:
         defaults = _list_defaults(kind) if is_library(kind) else {}
         unchanged = [name for name in fields.keys() & defaults.keys() if _is_same(fields[name], defaults[name])]
         self._visit_fields(_name_class(kind), fields, unchanged)
+
+    def _visit_component(self, component: Any, part: str) -> None:
+        """Visit the call that has built a component, and the fields that a copy has replaced."""
+        name = f"ddjax.{component.call.name}"
+        self._add_library_name(name, part)
+        self._visit_fields(name, component.call.arguments)
+        if isinstance(component, tuple):
+            fields = _read_tuple_fields(component).items()
+            changes = {field: x for field, x in fields if x is not getattr(component.call.built, field)}
+            self._visit_fields(f"{name} with", changes)
 
     def _visit_array(self, value: Any, part: str) -> None:
         if isinstance(value, jax.Array) and jax.dtypes.issubdtype(value.dtype, jax.dtypes.prng_key):

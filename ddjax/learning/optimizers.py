@@ -183,6 +183,15 @@ def count_accumulated_updates(optimizer: Any) -> Any:
     return jax.tree.map(recount, optimizer, is_leaf=lambda node: isinstance(node, optax.MultiStepsState))
 
 
+def skips_infinite_steps(optimizer: Any) -> bool:
+    """Return whether the state of an optimizer has that of `optax.apply_if_finite`."""
+
+    def is_guard(node: Any) -> bool:
+        return isinstance(node, optax.ApplyIfFiniteState)
+
+    return any(map(is_guard, jax.tree.leaves(optimizer, is_leaf=is_guard)))
+
+
 def is_schedule_state(node: Any) -> bool:
     """Return whether a part of an optimizer's state is the count of a schedule, such as `ScaleByScheduleState`."""
     return getattr(node, "_fields", ()) == ("count",) and "Schedule" in type(node).__name__

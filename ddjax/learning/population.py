@@ -24,7 +24,7 @@ from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
 from ddjax.learning.group import Group
-from ddjax.learning.optimizers import set_schedule_count
+from ddjax.learning.optimizers import set_schedule_count, skips_infinite_steps
 from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.private_steps import mark_private_steps
 from ddjax.learning.tasks import check_targets, infer_task
@@ -584,6 +584,8 @@ class _DeviceTrainer(NamedTuple):
                 _with_indices(info.activations, indices), jnp.ones(len(x)) if weight is None else weight
             )
         summands = info.loss, info.distillation_loss, collected
+        if skips_infinite_steps(device.optimizer):
+            gradient_sum, summands = _drop_skipped_step(device, (gradient_sum, summands), carry.gradient_sum)
         return _StepCarry(device, gradient_sum, info.soft_decisions, carried), summands
 
     def _number_examples(self, key: jax.Array, part: _DeviceInputs, number: jax.Array) -> jax.Array:
@@ -610,6 +612,17 @@ class _DeviceTrainer(NamedTuple):
             corrected = _check_result(self.correct, "a gradient", corrected, gradient)
         # The "gradient" of a running statistic is its change, which a correction must not alter.
         return fill_missing(self.learner.trained(corrected), gradient)
+
+
+def _drop_skipped_step(device: Device, results: tuple, earlier_sum: PyTree) -> tuple:
+    """Leave an infinite step out of a sum of gradients and out of the metrics, if it has not harmed the parameters."""
+
+    def is_finite(tree: PyTree) -> jax.Array:
+        return jnp.stack([jnp.isfinite(leaf).all() for leaf in jax.tree.leaves(tree)]).all()
+
+    is_skipped = is_finite(device.params) & ~is_finite(results)
+    without_step = earlier_sum, jax.tree.map(jnp.zeros_like, results[1])
+    return jax.tree.map(partial(jnp.where, is_skipped), without_step, results)
 
 
 def _with_indices(seen: Activations, indices: Any) -> Activations:

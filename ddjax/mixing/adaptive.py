@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend.sharding import shard_by_column
+from ddjax.calls import record_call
 from ddjax.errors import check_number
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.mixing.registry import MIXERS, MixerEntry
@@ -17,6 +18,7 @@ from ddjax.types import Mixer, MixerState, PyTree
 _FEW_NEIGHBORS = 8  # up to which comparing neighbours is faster than a matrix multiplication of all devices
 
 
+@record_call
 def adaptive(forgetting: float = 0.05) -> Mixer:
     """Weighted average whose weights adapt by the relative-variance rule (Tu and Sayed, IEEE CAMSAP 2011).
 

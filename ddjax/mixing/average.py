@@ -2,12 +2,14 @@
 
 import jax
 
+from ddjax.calls import record_call
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.mixing.registry import MIXERS, ON_GRAPH, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.types import Mixer, MixerState, PyTree
 
 
+@record_call
 def weighted_average() -> Mixer:
     """Average over the neighbours: every device sends `x` to its out-neighbours and sets `x_n ← Σ_m W[n, m] x_m`.
 
@@ -24,6 +26,7 @@ def weighted_average() -> Mixer:
     return uncompressed_mixer(mix, name="average", traits={"linear"}, plain_mean=mix)
 
 
+@record_call
 def row_average() -> Mixer:
     """Average over the neighbours as `weighted_average` does, but require only the mixing matrix's rows to sum to 1.
 

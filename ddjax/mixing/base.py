@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import sharding
 from ddjax.backend.precision import with_full_precision
+from ddjax.calls import record_call
 from ddjax.errors import InputError
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.layers import declare_layer
@@ -19,6 +20,7 @@ from ddjax.stacked import fill_missing, flatten_stacked, stacked_bytes, unflatte
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
+@record_call
 def uncompressed_mixer(mix: Callable, init: Callable = lambda x, leading: MixerState(), **truths: Any) -> Mixer:
     """Make a mixer whose messages are the devices' values `x`, without compression.
 

@@ -11,6 +11,7 @@ from jax.scipy.special import ndtri
 from optax.projections import projection_simplex
 
 from ddjax.backend.derivatives import call_with_safe_roots
+from ddjax.calls import record_call
 from ddjax.errors import InputError
 from ddjax.mixing.layers import declare_layer
 from ddjax.networks import MixingMatrix, NetworkRound
@@ -260,6 +261,7 @@ def _mix_per_receiver(
     return results, jax.tree.map(lambda count: count[0], messages)
 
 
+@record_call
 def with_byzantine(inner: Mixer, lie: Attack, byzantine: jax.Array) -> Mixer:
     """Wrap a mixer so that some of the devices are Byzantine.
 
@@ -280,7 +282,6 @@ def with_byzantine(inner: Mixer, lie: Attack, byzantine: jax.Array) -> Mixer:
       >>> print(3 * mixed[:, 0])  # device 1 has a 3, but sends a 1
       [1. 9. 1. 0.]
     """
-    liars = byzantine  # the names of stored runs are hashes of the variables that these functions capture
 
     def init(x: PyTree, leading: int) -> MixerState:
         state = inner.init(x, leading)
@@ -290,17 +291,19 @@ def with_byzantine(inner: Mixer, lie: Attack, byzantine: jax.Array) -> Mixer:
         rest, round = state.rest
         attack_key, mix_key = jax.random.split(key)
         if isinstance(lie, PerReceiverAttack):
-            mixed, messages = _mix_per_receiver(inner, lie, liars, mix_key, x, state._replace(rest=rest), network)
+            mixed, messages = _mix_per_receiver(inner, lie, byzantine, mix_key, x, state._replace(rest=rest), network)
         else:
-            sent = apply_attack(lie, liars, attack_key, x, round)
+            sent = apply_attack(lie, byzantine, attack_key, x, round)
             mixed, state, messages = inner.mix(mix_key, sent, state._replace(rest=rest), network)
             rest = state.rest
-        return select_devices(liars, x, mixed), state._replace(rest=(rest, round + 1)), messages
+        return select_devices(byzantine, x, mixed), state._replace(rest=(rest, round + 1)), messages
 
     def among(members: np.ndarray) -> Mixer:
-        return with_byzantine(inner.among(members) if inner.among else inner, lie, liars[members])
+        return with_byzantine(inner.among(members) if inner.among else inner, lie, byzantine[members])
 
-    return declare_layer(inner._replace(init=init, mix=mix, among=among), "attack", with_byzantine, inner, lie, liars)
+    return declare_layer(
+        inner._replace(init=init, mix=mix, among=among), "attack", with_byzantine, inner, lie, byzantine
+    )
 
 
 ATTACKS.add(AttackEntry("flip", flip_attack, certain=True))

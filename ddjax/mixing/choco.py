@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.errors import check_number
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
@@ -12,6 +13,7 @@ from ddjax.networks import NetworkRound
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
+@record_call
 def choco(compressor: Compressor, step_size: float) -> Mixer:
     """CHOCO-Gossip (Koloskova, Stich, Jaggi, ICML 2019, algorithm 1); used in `dsgd`, it gives CHOCO-SGD (algorithm 2).
 

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.registry import Argument, integer_in_range
@@ -10,6 +11,7 @@ from ddjax.stacked import weighted_sum
 from ddjax.types import Mixer
 
 
+@record_call
 def clipped_gossip(clipped: int = 1) -> Mixer:
     """Average with clipped differences (He, Karimireddy, Jaggi 2022): `x_n ← x_n + Σ_m W[n, m] clip(x_m − x_n)`.
 

@@ -17,6 +17,7 @@ import jax.numpy as jnp
 from ddjax.backend import sharding
 from ddjax.backend.derivatives import round_straight_through
 from ddjax.backend.precision import round_to_dtype
+from ddjax.calls import record_call
 from ddjax.errors import InputError
 from ddjax.registry import Argument, Entry, Registry, TitledEntry, integer_in_range
 from ddjax.types import DERIVED, working_dtype
@@ -40,6 +41,7 @@ class Compressor(NamedTuple):
       variance: `(P) → ω` if it is unbiased (see `declare_unbiased`); otherwise `None`.
       contracts: `(P) → bool`, whether an unbiased compressor suits error feedback.
       unchecked: the compressor as it was before `require_contraction`.
+      call: as in `Mixer`.
     """
 
     compress: Callable[[jax.Array, jax.Array], jax.Array]
@@ -51,8 +53,10 @@ class Compressor(NamedTuple):
     variance: Callable[[int], float] | None = None
     contracts: Callable[[int], bool] = lambda size: True
     unchecked: "Compressor | None" = None
+    call: Annotated[Any, DERIVED] = None
 
 
+@record_call
 def declare_unbiased(
     compressor: Compressor, variance: Callable[[int], float], contracts: Callable[[int], bool] = lambda size: True
 ) -> Compressor:
@@ -72,6 +76,7 @@ def declare_unbiased(
     return compressor._replace(variance=variance, contracts=contracts, shrinks=False, unchecked=None)
 
 
+@record_call
 def declare_contractive(compressor: Compressor) -> Compressor:
     """Mark a compressor as a biased contraction, which suits error feedback, but shrinks messages without it.
 
@@ -138,11 +143,13 @@ def number_bytes() -> int:
     return working_dtype().itemsize
 
 
+@record_call
 def identity() -> Compressor:
     """Leave the message unchanged."""
     return Compressor(lambda key, x: x, lambda shape: number_bytes() * math.prod(shape), is_entrywise=True)
 
 
+@record_call
 def float16() -> Compressor:
     """Clip each entry to the range ±65,504, and round it to IEEE half precision."""
 
@@ -152,6 +159,7 @@ def float16() -> Compressor:
     return Compressor(compress, lambda shape: 2 * math.prod(shape), is_entrywise=True)
 
 
+@record_call
 def uint8() -> Compressor:
     """Round each entry to the nearest of 256 evenly spaced levels between the message's minimum and maximum.
 
@@ -167,6 +175,7 @@ def uint8() -> Compressor:
     return Compressor(compress, lambda shape: math.prod(shape) + 2 * number_bytes(), is_entrywise=True)
 
 
+@record_call
 def round_to_bits(bits: int) -> Compressor:
     """Round each entry randomly and without bias to `2 ** bits` evenly spaced levels, as `uint8` has 256."""
 
@@ -184,6 +193,7 @@ def round_to_bits(bits: int) -> Compressor:
     return declare_unbiased(rounding, lambda size: size / 2 / (2**bits - 1) ** 2, lambda size: bits > 1)
 
 
+@record_call
 def top_classes(k: int) -> Compressor:
     """Keep the `k` most probable classes of each soft decision; the other classes share the remaining mass equally."""
 
@@ -206,6 +216,7 @@ def top_classes(k: int) -> Compressor:
     return Compressor(compress, message_bytes, is_for_classes=True)
 
 
+@record_call
 def top_k(part: float) -> Compressor:
     """Keep the `k` entries of largest magnitude; the others become 0.
 
@@ -226,6 +237,7 @@ def top_k(part: float) -> Compressor:
     )
 
 
+@record_call
 def random_k(part: float) -> Compressor:
     """Keep `k` uniformly drawn entries; the others become 0.
 
@@ -298,6 +310,7 @@ def top_k_mask_by_bits(x: jax.Array, k: int) -> jax.Array:
     return above | (equal & (positions < end))
 
 
+@record_call
 def qsgd(levels: int) -> Compressor:
     """QSGD (Alistarh et al., NeurIPS 2017): send the norm, the signs, and magnitudes rounded randomly to `s` levels.
 
@@ -323,11 +336,13 @@ def qsgd(levels: int) -> Compressor:
     return Compressor(compress, message_bytes)
 
 
+@record_call
 def unbiased_random_k(part: float) -> Compressor:
     """Rand-k: `random_k`, multiplied by `P / k`, which is unbiased with the variance `ω = P / k − 1`."""
     return _undo_shrinking(random_k(part), lambda size: size / _count_kept(part, (size,)) - 1, 1)
 
 
+@record_call
 def unbiased_qsgd(levels: int) -> Compressor:
     """QSGD as published: `qsgd` without the division by `τ`, which is unbiased with `ω = min(P / s², √P / s)`."""
     # For Gaussian entries, the relative squared error is about √(2/π) ω − 1.
@@ -340,6 +355,7 @@ def _undo_shrinking(contraction: Compressor, variance: Callable[[int], float], l
     return declare_unbiased(scaled, variance, lambda size: variance(size) < limit)
 
 
+@record_call
 def sign() -> Compressor:
     """1-bit quantization: keep the signs, and scale them by the mean magnitude (Karimireddy et al., ICML 2019).
 

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.errors import InputError, check_number
 from ddjax.mixing.layers import declare_layer
 from ddjax.networks import NetworkRound
@@ -10,6 +11,7 @@ from ddjax.stacked import expand_like
 from ddjax.types import Mixer, MixerState, PyTree
 
 
+@record_call
 def delayed(inner: Mixer, delay: int) -> Mixer:
     """Let the messages of another mixer arrive late: `x_n ← W[n, n] x_n + Σ_{m≠n} W[n, m] x_m^{t − d_m}`.
 

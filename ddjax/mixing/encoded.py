@@ -3,6 +3,7 @@
 import jax
 import numpy as np
 
+from ddjax.calls import record_call
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.layers import declare_layer
@@ -11,6 +12,7 @@ from ddjax.stacked import stacked_bytes
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
+@record_call
 def encoded(inner: Mixer, compressor: Compressor) -> Mixer:
     """Compress the messages of another mixer: `x ← inner(q) + x − q`, where `q` is the compressed `x`.
 

@@ -3,6 +3,7 @@
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.mixing.trimmed_mean import coordinate_trimmed_mean
@@ -12,6 +13,7 @@ from ddjax.types import Mixer
 _STEPS, _SMOOTHING = 8, 1e-6
 
 
+@record_call
 def geometric_median() -> Mixer:
     """Take the geometric median, a robust aggregation rule (RFA; Pillutla, Kakade, Harchaoui, IEEE TSP 2022).
 

@@ -3,12 +3,14 @@
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.mixing.base import uncompressed_mixer
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
+@record_call
 def gossip() -> Mixer:
     """Push `x` to a uniformly drawn out-neighbour; every device averages its own value and the values that it receives.
 

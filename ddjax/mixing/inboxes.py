@@ -7,6 +7,7 @@ import jax
 
 from ddjax.backend import sharding
 from ddjax.backend.precision import with_full_precision
+from ddjax.calls import record_call
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import flatten_stacked, unflatten_stacked
@@ -23,6 +24,7 @@ def apply_rule(rule: Callable, values: jax.Array, weights: jax.Array) -> jax.Arr
     return jax.lax.optimization_barrier(with_full_precision(rule)(values, weights))
 
 
+@record_call
 def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths: Any) -> Mixer:
     """Make a stateless mixer from an aggregation rule for one device.
 

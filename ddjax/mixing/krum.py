@@ -6,12 +6,14 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.calls import record_call
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.registry import Argument, integer_in_range
 from ddjax.types import Mixer
 
 
+@record_call
 def krum(byzantine: int = 1, count: int = 1) -> Mixer:
     """Keep the values that lie closest to the others (Blanchard et al., NeurIPS 2017).
 

@@ -11,6 +11,7 @@ from functools import partial
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.errors import InputError
 from ddjax.mixing.compression import COMPRESSORS, Compressor, declare_contractive, number_bytes
 from ddjax.mixing.per_layer import Shape, per_layer
@@ -19,6 +20,7 @@ from ddjax.registry import Argument, TitledEntry, integer_in_range
 _LARGEST_UNROLLED_RANK = 4
 
 
+@record_call
 def low_rank(rank: int, bits: int | None = None) -> Compressor:
     """Send each weight matrix `[m, n]` as two factors with `rank · (m + n)` numbers.
 

@@ -1,11 +1,13 @@
 """Coordinate-wise median, a robust aggregation rule."""
 
+from ddjax.calls import record_call
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.mixing.trimmed_mean import coordinate_trimmed_mean
 from ddjax.types import Mixer
 
 
+@record_call
 def median() -> Mixer:
     """Take the coordinate-wise median (Yin et al., ICML 2018), which tolerates any minority of Byzantine devices.
 

@@ -10,6 +10,7 @@ from typing import get_args
 
 import jax
 
+from ddjax.calls import record_call
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.compression import COMPRESSORS, Compressor, View
 from ddjax.registry import Argument, TitledEntry
@@ -22,6 +23,7 @@ _INTO_HEADS = re.compile(
 )  # Flax's attention: [features, heads, size of a head]
 
 
+@record_call
 def per_layer(compressor: Compressor, view: View = "vectors") -> Compressor:
     """Apply a compressor to each array of a model, with its own random key, instead of to one vector of all of them.
 

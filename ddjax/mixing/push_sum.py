@@ -5,12 +5,14 @@ import math
 import jax
 import jax.numpy as jnp
 
+from ddjax.calls import record_call
 from ddjax.mixing.registry import MIXERS, MixerEntry
 from ddjax.networks import NetworkRound
 from ddjax.stacked import expand_like, fill_missing, stacked_bytes, without_statistics
 from ddjax.types import Mixer, MixerState, PyTree, Traffic, working_dtype
 
 
+@record_call
 def push_sum() -> Mixer:
     """Push-sum (Kempe, Dobra, Gehrke, FOCS 2003): exact averages on directed graphs.
 

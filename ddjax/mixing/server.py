@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.calls import record_call
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
@@ -20,6 +21,7 @@ from ddjax.stacked import add, expand_like, flatten_stacked, select_devices, sub
 from ddjax.types import Mixer, MixerState, PyTree, Traffic
 
 
+@record_call
 def server(compressor: Compressor | None = None) -> Mixer:
     """Average at a server: all devices send `x`, and the server sends back the mean.
 

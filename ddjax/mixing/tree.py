@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding
+from ddjax.calls import record_call
 from ddjax.mixing.base import compress_messages, compressed_bytes
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.layers import declare_layer
@@ -20,6 +21,7 @@ _SUM = RELAYED + "sum"
 _MEAN = RELAYED + "mean"
 
 
+@record_call
 def tree(compressor: Compressor | None = None, members: np.ndarray | None = None) -> Mixer:
     """Tree all-reduce: average exactly, with `2 (N − 1)` messages along a shortest-path tree of the graph.
 

@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.calls import record_call
 from ddjax.mixing.inboxes import mixer_from_rule
 from ddjax.mixing.order_statistics import sum_ranks
 from ddjax.mixing.registry import MIXERS, MixerEntry
@@ -13,6 +14,7 @@ from ddjax.registry import Argument, integer_in_range
 from ddjax.types import Mixer
 
 
+@record_call
 def trimmed_mean(trimmed: int) -> Mixer:
     """Take the coordinate-wise trimmed mean (Yin et al., ICML 2018), which tolerates `trimmed` Byzantine neighbours.
 

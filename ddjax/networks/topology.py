@@ -15,7 +15,7 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.backend.exclusive import run_exclusively
-from ddjax.backend.limits import MOST_DEVICES, check_count, check_links
+from ddjax.backend.limits import MOST_DENSE_LINKS, MOST_DEVICES, check_count, check_links
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.networks import spectrum
@@ -185,7 +185,10 @@ def build_requested_topology(spec: str, request: Request) -> Topology:
 
 def _build_complete(request: Request) -> Topology:
     """Build the complete graph from arrays; NetworkX would need Python objects for each of its `N²` links."""
-    check_links(request.devices * (request.devices - 1))
+    is_plain = request.weights in ("", "metropolis_hastings") and MIXING_WEIGHTS.is_builtin("metropolis_hastings")
+    if is_plain and request.product in ("", "dense"):
+        return _build_mean(request.devices)
+    check_links(request.devices * (request.devices - 1), MOST_DENSE_LINKS // 4)
     links = scipy.sparse.csr_array(~np.eye(request.devices, dtype=bool), dtype=float)
     links.indices = links.indices.astype(np.int64)  # as from NetworkX; the digests of stored runs cover these arrays
     links.indptr = links.indptr.astype(np.int64)
@@ -193,6 +196,17 @@ def _build_complete(request: Request) -> Topology:
     weights = request.weights or "metropolis_hastings"
     matrix = MIXING_WEIGHTS.parse(weights).build(Adjacency(links, degrees, degrees, directed=False))
     return topology_from_matrices([matrix], request)._replace(weights=weights)
+
+
+def _build_mean(devices: int) -> Topology:
+    """Build the complete graph with Metropolis-Hastings weights, with no more memory than its two matrices take."""
+    check_links(devices * (devices - 1), MOST_DENSE_LINKS)
+    weights = np.full((devices, devices), 1 / devices)
+    np.fill_diagonal(weights, 1 - scipy.sparse.csr_array(weights[:1, 1:]).sum(1))  # as `metropolis_hastings` rounds it
+    columns = np.arange(devices, dtype=np.int64)
+    starts = devices * np.arange(devices + 1, dtype=np.int64)
+    matrix = scipy.sparse.csr_array((weights.ravel(), np.tile(columns, devices), starts), weights.shape)
+    return Topology("", "metropolis_hastings", Dense(weights, hops_if_sparse(matrix)), [matrix])
 
 
 def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
@@ -366,7 +380,9 @@ def fresh_random_regular(request: Request, degree: int) -> Topology:
 
 def fresh_erdos_renyi(request: Request, probability: float) -> Topology:
     """Sample a new Erdős-Rényi graph in each round; each link exists with the given `probability`."""
-    check_links(request.devices * (request.devices - 1))  # each round draws a number for every pair
+    check_links(
+        request.devices * (request.devices - 1), MOST_DENSE_LINKS // 4
+    )  # each round draws a number for every pair
     weights = _drawn_weights(request)
     network = ErdosRenyi(np.float64(probability), request.devices)
     return Topology("", weights, network, network.sample_matrices(request.seed))

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
@@ -21,10 +22,12 @@ from ddjax.stacked import flatten_stacked
 from ddjax.types import Algorithm, Device, Problem
 
 
-def personalize(population: Population, key: jax.Array, state: Any, problem: Problem, steps: int) -> tuple[Device, ...]:
+def personalize(
+    population: Population, key: jax.Array, state: Any, problem: Problem, steps: int, first_step: int = 0
+) -> tuple[Device, ...]:
     """Fine-tune each device on its private examples, starting from its own model or from the server's.
 
-    The optimizer state and the learning-rate schedule are reset.
+    The optimizer state is reset.
 
     Args:
       population: the devices.
@@ -32,6 +35,7 @@ def personalize(population: Population, key: jax.Array, state: Any, problem: Pro
       state: state of any algorithm in which devices or a server have models; it does not change.
       problem: problem with the private examples.
       steps: number of optimizer steps.
+      first_step: the step of the learning-rate schedule from which they begin, rounded up to a multiple of `steps`.
 
     Raises:
       InputError: if the state contains no model parameters.
@@ -43,7 +47,7 @@ def personalize(population: Population, key: jax.Array, state: Any, problem: Pro
     )
     fresh = [jax.vmap(group.learner.restart)(params) for group, params in zip(population.groups, models, strict=True)]
     alone = dataclasses.replace(population, local_steps=steps, local_epochs=0)
-    return alone.train(key, jnp.int32(0), tuple(fresh), problem)[0]
+    return alone.train(key, jnp.int32(math.ceil(first_step / steps)), tuple(fresh), problem)[0]
 
 
 def view_models(algorithm: Algorithm, state: Any) -> Any:
@@ -61,7 +65,7 @@ def check_has_models(state: Any) -> None:
         raise InputError("personal_steps needs an algorithm whose state has `devices`, or the `params` of a server")
 
 
-def evaluate_personalized(simulation: Simulation, state: Any, seed: int, steps: int) -> np.ndarray:
+def evaluate_personalized(simulation: Simulation, state: Any, seed: int, steps: int, first_step: int = 0) -> np.ndarray:
     """Test each device on its local test set after fine-tuning (see `personalize`).
 
     Returns:
@@ -70,19 +74,18 @@ def evaluate_personalized(simulation: Simulation, state: Any, seed: int, steps: 
     Raises:
       DivergedError: if a device diverges during fine-tuning.
     """
-    score, finite = simulation.apply(_personalized_scorer(steps), state, np.uint32(seed))
+    score, finite = simulation.apply(_personalized_scorer(steps, first_step), state, np.uint32(seed))
     if not finite.all():
         raise DivergedError(int(state.round), int(finite.argmin()))
     return np.asarray(score, np.float64)
 
 
 @functools.cache  # `Simulation.apply` compiles each function once
-def _personalized_scorer(steps: int) -> Callable[..., tuple[jax.Array, jax.Array]]:
+def _personalized_scorer(steps: int, first_step: int) -> Callable[..., tuple[jax.Array, jax.Array]]:
     def scores(algorithm: Algorithm, state: Any, problem: Problem, seed: jax.Array) -> tuple[jax.Array, jax.Array]:
         population = algorithm.extras["population"]
-        devices = personalize(
-            population, jax.random.fold_in(jax.random.key(seed), 2), view_models(algorithm, state), problem, steps
-        )
+        key = jax.random.fold_in(jax.random.key(seed), 2)
+        devices = personalize(population, key, view_models(algorithm, state), problem, steps, first_step)
         total, count, _ = score_local_test_sets(
             partial(population.predict, devices),
             population.size,

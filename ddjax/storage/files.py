@@ -1,4 +1,4 @@
-"""Files that are written completely or not at all, and folders into which only one process may write at a time."""
+"""Files that are written completely or not at all."""
 
 import contextlib
 import csv
@@ -10,13 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
-import filelock
+from ddjax.errors import warn_user
 
-from ddjax.errors import InputError, warn_user
-
-_LOCK = ".ddjax-lock"  # other tools, such as uv, keep a file `.lock`
 _FORMULA = re.compile(r"\s*[=+\-@]\s*\S")
-_TRIES = 1000  # attempts to make a folder that other runs keep removing, or whose names they keep taking
 
 
 def csv_text(rows: Iterable[Mapping[str, Any]]) -> str:
@@ -56,84 +52,6 @@ def unescape_formula(text: str) -> str:
 def is_vacant(path: Path) -> bool:
     """Return whether a folder is missing or empty, ignoring hidden files, which a killed process may leave behind."""
     return not path.exists() or (path.is_dir() and all(file.name.startswith(".") for file in path.iterdir()))
-
-
-class FolderLock:
-    """Exclusive right of a process to write into a folder, until the process releases the folder or ends.
-
-    The process locks the file `.ddjax-lock` in the folder. The operating system drops the lock when the process ends,
-    even if it is killed. On a file system without locks, the existence of the file serves as the lock.
-
-    Args:
-      output_dir: path of a new or empty folder; an empty text makes a new folder at `default`.
-      default: path of the folder if `output_dir` is empty; if this path exists, a number is added to its name.
-      resume: whether the folder may hold files, because a run continues there.
-      hint: advice that is appended to the error message if the folder is not empty.
-
-    Attributes:
-      path: path of the folder.
-
-    Raises:
-      InputError: the path is a file, the folder cannot be created, or another process holds the lock. Unless `resume`
-        is true, a folder that is not empty is an error too.
-    """
-
-    def __init__(self, output_dir: str, default: str, resume: bool = False, hint: str = ""):
-        try:
-            self.path = path = Path(output_dir or default).expanduser()
-            self._made = [folder for folder in (path, *path.parents) if not folder.exists()]
-            if not output_dir:
-                self.path = _new_folder(path)
-                self._made[:1] = [self.path]
-            name = f"output_dir {str(self.path)!r}"
-            if self.path.is_symlink() and not self.path.exists():
-                raise InputError(f"{name} is a link to {os.readlink(self.path)!r}, which does not exist")
-            if self.path.exists() and not self.path.is_dir():
-                raise InputError(f"{name} is a file; name a folder")
-            self._lock = _acquire_lock(self.path / _LOCK, name)
-            if not resume and not is_vacant(self.path):
-                self.release()
-                raise InputError(f"{name} is not empty; name a new one{hint}")
-        except (OSError, ValueError, RuntimeError) as error:
-            if isinstance(error, InputError):
-                raise
-            reason = getattr(error, "strerror", None) or error
-            raise InputError(f"output_dir {output_dir or default!r}: {reason}") from None
-
-    def release(self) -> None:
-        """Release the lock, and remove the folders that this object created if they are still empty."""
-        with contextlib.suppress(OSError):
-            try:
-                (self.path / _LOCK).unlink()
-            except PermissionError:  # Windows removes a file only if no process has it open
-                self._lock.release()
-                (self.path / _LOCK).unlink(missing_ok=True)
-            for folder in self._made:
-                folder.rmdir()  # fails if the folder is not empty
-        self._lock.release()
-
-
-def _acquire_lock(file: Path, name: str) -> filelock.BaseFileLock:
-    """Lock a file, and make its folder if that is missing; `name` describes the folder in errors."""
-    for _ in range(_TRIES):
-        lock = filelock.FileLock(file, timeout=0.1, thread_local=False)
-        try:
-            with contextlib.suppress(FileNotFoundError):  # another run found the folder empty and removed it
-                lock.acquire()
-                return lock
-        except filelock.Timeout:
-            raise InputError(f"{name} is in use by another process; name another folder") from None
-    raise InputError(f"{name} cannot be made: the folder is missing after {_TRIES} attempts")
-
-
-def _new_folder(path: Path) -> Path:
-    """Create and return the folder `path`; if it exists, append the first free suffix `-2`, `-3`, … to the name."""
-    for name in [path.name, *(f"{path.name}-{number}" for number in range(2, _TRIES))]:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileExistsError, FileNotFoundError):  # the name is taken, or the parent is gone
-            (folder := path.with_name(name)).mkdir()
-            return folder
-    raise InputError(f"output_dir {str(path)!r} cannot be made, nor any of the names up to {name!r}")
 
 
 def write_and_sync(path: Path, content: str | bytes) -> None:

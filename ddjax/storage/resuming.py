@@ -36,12 +36,13 @@ from ddjax.settings.settings import Settings
 from ddjax.simulation import Evaluation, Snapshot, accounting
 from ddjax.storage.configs import NoRunError, read_config
 from ddjax.storage.files import is_vacant
-from ddjax.storage.migration.corrections import Correction, describe_misreading, explain_refusal
+from ddjax.storage.migration.corrections import describe_misreading, explain_refusal
 from ddjax.storage.migration.inputs import list_file_digests
+from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.records import check_prng_options, read_prng_options
 from ddjax.storage.stored_settings import list_derived, list_stored_decisions
 from ddjax.text.commands import quote
-from ddjax.version import REVISION, __version__
+from ddjax.version import __version__
 
 
 def saved_config(path: Path) -> dict[str, Any]:
@@ -298,7 +299,7 @@ def check_data(settings: Record, metadata: Mapping[str, Any], config: Mapping[st
             for name, former in find_moved_files(settings, config).items()
         )
     contents = [sorted(data["files"].values()) for data in (saved, metadata)]
-    if config["revision"] < REVISION and contents[0] == contents[1] and not config.get("objects"):
+    if predates_corrections(config) and contents[0] == contents[1] and not config.get("objects"):
         correction = describe_misreading(config, changed_reading(saved, metadata))
         raise InputError(f"cannot resume: {explain_refusal(config, correction)}")
     if metadata["digest"].split(",")[0] != saved["digest"].split(",")[0]:
@@ -340,7 +341,7 @@ def check_files(settings: Record, config: Mapping[str, Any]) -> None:
             f"cannot resume: the data in {changed[0]} have changed since the run; bring the old data back, or begin a "
             "new run in another --output_dir"
         )
-    if may_hide_changes(settings, config):
+    if not predates_corrections(config) and may_hide_changes(settings, config):
         check_stored_data(settings, saved["digest"], "since the run")
 
 
@@ -350,4 +351,4 @@ def check_traffic(experiment: Experiment, snapshot: Snapshot, last: Evaluation, 
     total = accounting.count_bytes(snapshot.messages, message_bytes, experiment.problem.network).total
     if total != last.bytes.total:
         text = f"the messages until round {last.round:,} counted as {last.bytes.total:,} bytes instead of {total:,}"
-        raise InputError(f"cannot resume: {explain_refusal(config, Correction(REVISION, text))}")
+        raise InputError(f"cannot resume: {explain_refusal(config, describe_misreading(config, text))}")

@@ -26,7 +26,6 @@ from ddjax.simulation import Checkpoints, Evaluation, Snapshot
 from ddjax.simulation.checkpoint import HostCheckpoints, UnreadableError, list_steps
 from ddjax.storage import layout, records
 from ddjax.storage.files import (
-    FolderLock,
     csv_text,
     errors_with_filename,
     escape_formula,
@@ -35,6 +34,7 @@ from ddjax.storage.files import (
     truncate_file,
     write_atomically,
 )
+from ddjax.storage.folder_lock import FolderLock
 from ddjax.storage.migration.corrections import explain_refusal, find_corrections
 from ddjax.storage.migration.origins import name_original
 from ddjax.storage.migration.runs import upgrade_state
@@ -124,6 +124,16 @@ class RunFolder:
         self._lock = lock
         return str(lock.path)
 
+    @property
+    def is_taken_over(self) -> bool:
+        """Whether another process has taken the folder while this one was suspended; a bucket has no locks."""
+        return not (self._lock is None or self._mirror.url or self._lock.is_held)
+
+    def check_lock(self) -> None:
+        """Raise `InputError` if the folder `is_taken_over`; call this before writing."""
+        if self.is_taken_over and self.path.exists():
+            raise InputError(f"another process has taken over output_dir {str(self.path)!r}, so this one stops")
+
     def _require_closed_tables(self) -> str:
         for table in self._metrics, self._devices:
             if find_writable(table) != table:
@@ -180,7 +190,7 @@ class RunFolder:
         def check() -> str:
             config = saved_config(self.path)
             for correction in find_corrections(config):
-                if not correction.changes_bytes:  # for which `restore` compares the traffic
+                if not (correction.changes_bytes or correction.is_after_training):  # `restore` compares the traffic
                     raise InputError(f"cannot resume: {explain_refusal(config, correction)}")
             return ""
 
@@ -280,7 +290,7 @@ class RunFolder:
 
     def close(self) -> None:
         """Release the folder, and remove it if nothing was written into it."""
-        if self._has_rows:
+        if self._has_rows and not self.is_taken_over:
             for table in self._metrics, self._devices:
                 with contextlib.suppress(OSError):
                     find_writable(table)  # the user may have closed it since the last row
@@ -313,6 +323,7 @@ class RunFolder:
         if not self._writes:
             return
         config = records.build_config(experiment)
+        self.check_lock()
         config["flags"]["output_dir"] = self._mirror.url or self._settings.output_dir
         try:
             if self._settings.resume and (original := name_original(CONFIG, saved_config(self.path))):
@@ -349,6 +360,7 @@ class RunFolder:
 
     def add(self, row: dict, devices: Sequence[dict]) -> None:
         """Append one evaluation: `row` to `metrics.csv`, and the rows `devices` (one per device) to `devices.csv`."""
+        self.check_lock()
         if self._writes:
             self._require_tables()
             self._last_row_start = _append_rows(self._metrics, [row])
@@ -357,12 +369,14 @@ class RunFolder:
 
     def amend(self, row: dict) -> None:
         """Replace the row that `add` has just appended to `metrics.csv`."""
+        self.check_lock()
         if self._writes:
             truncate_file(find_writable(self._metrics), self._last_row_start)
             self._last_row_start = _append_rows(self._metrics, [row])
 
     def replace_last(self, row: dict, devices: Sequence[dict]) -> None:
         """Replace the rows of the last evaluation with `row` in `metrics.csv` and with `devices` in `devices.csv`."""
+        self.check_lock()
         for path in map(find_writable, (self._metrics, self._devices)):
             truncate_file(path, _round_offsets(path, b"round,")[row["round"]])
         self.add(row, devices)
@@ -379,10 +393,12 @@ class RunFolder:
 
     def keep(self, models: Sequence[Trained]) -> None:
         """Write the trained models."""
+        self.check_lock()
         save_models(self.path, models, self._settings.include)
 
     def summarize(self, summary: dict) -> None:
         """Write `summary.json`."""
+        self.check_lock()
         if self._writes:
             write_atomically(self.path / "summary.json", json.dumps(summary, indent=2, allow_nan=False) + "\n")
 

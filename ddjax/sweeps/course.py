@@ -33,6 +33,7 @@ from ddjax.settings.request import GivenSettings
 from ddjax.settings.usage import IGNORED_NO_REFERENCE, required_datasets
 from ddjax.storage.migration.corrections import describe_errors
 from ddjax.storage.migration.inputs import is_read_differently
+from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.migration.presets import restore_presets
 from ddjax.storage.migration.sweeps import KEPT, is_planned_by
 from ddjax.storage.mirror import Mirror
@@ -534,7 +535,7 @@ def _update_division(programs: Sequence[BatchQueue], store: Store, shard: Shard,
 def _check_stored_data(store: Store, pool: Pool, place: str) -> None:
     """Read each dataset of the finished runs again, for one of these runs, and refuse to continue if it has changed."""
     configs = store.read_configs()
-    finished = [run for run in store.cells if run.name in configs]
+    finished = [run for run in store.cells if run.name in configs and not predates_corrections(configs[run.name])]
     comparable = [run for run in finished if may_hide_changes(run.settings, configs[run.name])]
     by_data = {(*required_datasets(run.settings), run.settings.data_dir): run for run in comparable}
     for run in by_data.values():

@@ -47,7 +47,7 @@ from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration import corrections
 from ddjax.storage.migration import sweeps as migration
 from ddjax.storage.migration.inputs import identify_sources, list_file_digests
-from ddjax.storage.migration.origins import name_original
+from ddjax.storage.migration.origins import name_original, predates_corrections
 from ddjax.storage.mirror import Mirror
 from ddjax.storage.records import check_prng_options
 from ddjax.storage.scalars import Scalars
@@ -258,7 +258,7 @@ class Store:
         """The record of each run that has begun, with each later correction that concerns it."""
         plan = self._read_plan()
         configs = self.read_configs()
-        if plan.content.get("revision", REVISION) < REVISION:
+        if predates_corrections(plan.content):
             batches = self.inventory.read_checkpoints(self.inventory.list_checkpoints())
             begun = self.inventory.list_finished().union(*(batch.rounds for batch in batches)) & plan.runs.keys()
             configs |= {name: migration.sketch_config(plan.content, name) for name in sorted(begun - configs.keys())}
@@ -275,7 +275,7 @@ class Store:
             raise InputError(f"{start}: {corrections.explain_refusal(config, correction)}")
         configs = self.read_configs()
         finished = [(configs[run.name], run.settings) for run in self.cells if run.name in configs]
-        earlier = {identify_sources(config): (config, x) for config, x in finished if config["revision"] < REVISION}
+        earlier = {identify_sources(config): (config, x) for config, x in finished if predates_corrections(config)}
         for config, settings in earlier.values():
             if is_misread(config, settings):
                 raise InputError(

@@ -39,6 +39,7 @@ from ddjax.storage.configs import NoRunError, holds_sweep, read_config
 from ddjax.storage.files import align_columns, csv_text, find_newest
 from ddjax.storage.migration.corrections import describe_errors, find_corrections
 from ddjax.storage.migration.inputs import recover_metadata
+from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.migration.runs import upgrade_config
 from ddjax.storage.mirror import download_folder
 from ddjax.storage.model_files import Contents, collect_models, load_models, select_models
@@ -47,7 +48,6 @@ from ddjax.text.phrases import format_count
 from ddjax.trained.checkpoint_models import read_checkpoint_models
 from ddjax.trained.models import TrainedModels, channels_first
 from ddjax.trained.own_outputs import tabulate_outputs
-from ddjax.version import REVISION
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -144,7 +144,7 @@ class TrainedRun:
 
     def _read_checkpoint(self) -> Contents | None:
         """Return the models in the last checkpoint, if the run has no others, and this version may not continue it."""
-        if self._has_models() or self._config["revision"] == REVISION:
+        if self._has_models() or not predates_corrections(self._config):
             return None
         folder = self._download_checkpoints()
         if not list_steps(folder / "checkpoints"):

@@ -79,6 +79,7 @@ class Checkpointer(Callback):
         self._folder, self._was_paused = folder, False
 
     def _save(self, run: RunState) -> None:
+        self._folder.check_lock()
         self._folder.checkpoints.save(run.snapshot, run.evaluation)
         self._folder.upload()
 

@@ -8,8 +8,10 @@ import jax
 
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.registry import bound_objects
+from ddjax.settings.fields import builtin_fields
 from ddjax.settings.objects import bind_components
 from ddjax.settings.record import Record
+from ddjax.settings.settings import Settings
 from ddjax.simulation.simulation import Simulation, count_constant_bytes, drop_data
 
 _MOST_BYTES = 2**20  # of the constants that stay in memory
@@ -41,4 +43,7 @@ class LastPrograms:
 def _has_only_builtin_code(settings: Record) -> bool:
     """Return whether a run has no object of the user's; data in memory count, too, because they must be freed."""
     objects = bound_objects(*vars(bind_components(settings)).values())
-    return not (objects or settings.include or settings.debug)
+    # No setting names the default of another component, such as the compressor of CHOCO.
+    registries = [field.registry for field in builtin_fields(Settings).values() if field.registry]
+    replaces_builtin = any(entry.name in registry.own for registry in registries for entry in registry.additions())
+    return not (objects or replaces_builtin or settings.include or settings.debug)

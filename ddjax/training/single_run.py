@@ -273,7 +273,7 @@ def _train(
             caller.programs.keep(experiment)
     finally:
         del experiment, resume, run
-        if writes and (writes.path / "metrics.csv").exists():
+        if writes and not writes.is_taken_over and (writes.path / "metrics.csv").exists():
             _draw(writes, caller)
         scalars.close(writes.path.glob("*.png") if writes else ())
     seconds = clock.seconds()

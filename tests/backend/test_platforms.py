@@ -4,14 +4,12 @@ import asyncio
 import os
 import subprocess
 import sys
-from pathlib import Path
 from unittest import mock
 
 import jax
 import pytest
 
 from ddjax.cli.flags import parse_command_line
-from ddjax.storage.files import FolderLock
 from ddjax.studies.running import plan_study, prepare_study
 from ddjax.studies.settings import study_fields
 from ddjax.sweeps import cluster
@@ -34,14 +32,6 @@ def test_a_run_and_a_study_need_neither_unix_nor_unicode():
     done = subprocess.run([sys.executable, "-c", WITHOUT_UNIX], env=environment, capture_output=True, timeout=600)
     assert done.returncode == 0, done.stderr.decode("cp1252")
     assert rb"\u03b6" in done.stdout
-
-
-def test_a_folder_is_released_where_an_open_file_cannot_be_removed(tmp_path, monkeypatch):
-    lock, unlink = FolderLock(str(tmp_path / "run"), ""), Path.unlink
-    refuse = mock.Mock(side_effect=PermissionError)
-    monkeypatch.setattr(Path, "unlink", lambda path, **rest: refuse() if lock._lock.is_locked else unlink(path, **rest))
-    lock.release()
-    assert not [*tmp_path.iterdir()]
 
 
 @pytest.mark.parametrize(("backend", "precision"), [("gpu", "float64"), ("tpu", "float32")])

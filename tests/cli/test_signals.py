@@ -10,7 +10,7 @@ import pytest
 from testlib.commands import call, posix_only, rows, until_stopped
 
 from ddjax.errors import InputError
-from ddjax.storage.files import FolderLock
+from ddjax.storage.folder_lock import FolderLock
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 

@@ -347,3 +347,10 @@ def test_the_complete_graph_has_the_bits_of_that_of_networkx(devices, weights):
     expected = mixing_matrix(nx.complete_graph(devices), weights)
     for part in ("indptr", "indices", "data"):
         np.testing.assert_array_equal(getattr(matrix, part), getattr(expected, part), strict=True)
+
+
+@pytest.mark.parametrize("devices", [2, 3, 7, 49, 300])
+def test_the_complete_graph_has_the_arrays_that_its_stored_digests_cover(devices):
+    (direct,), (general,) = (build_topology("complete", devices, product=form).matrices for form in ("", "gather"))
+    for name in "data", "indices", "indptr":
+        assert getattr(direct, name).tobytes() == getattr(general, name).tobytes()

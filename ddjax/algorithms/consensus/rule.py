@@ -112,9 +112,7 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     uses = [f"{STEP_SIZE}_schedule"] if STEP_SIZE in settings else []
     if attributes.get("follows_start"):
         uses.append("uniform_start")
-    build = partial(_get_name, name, function, attributes.get("state"), attributes.get("draw"))
-    if attributes.get("sends_probabilities"):  # only then, so that stored rules keep their digests
-        build = partial(build, "sends_probabilities")
+    build = partial(str, name)  # a rule has nothing to build
     rule = ConsensusRule(name, build, uses=tuple(uses), settings=settings, function=function, **attributes)
     if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings | {DATA: DATA})):
         raise InputError(
@@ -123,11 +121,6 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     if not (rule.draw is None or _takes_arguments(rule.draw, 4, settings)):
         raise InputError(f"{name}: draw takes a function (key, round, size, count) → indices")
     return rule
-
-
-def _get_name(name: str, *code: Any) -> str:
-    """Serve as a rule's `build`, which must hold its `code`, because stored work recognizes an entry by `build`."""
-    return name
 
 
 def find_rule(consensus: str | ConsensusRule) -> ConsensusRule:

@@ -47,12 +47,12 @@ def _find_unmasked_uses(graph: Graph) -> set[Var]:
     """Return the arrays that depend on a message of which only some rows were sent, but not on its mask."""
     masks = {mark.audience.mask: mark.array for mark in graph.roles["selector"]}
     received = graph.list_with_originals("known")
-    whole = {mark.array for mark in received if mark.audience.mask is None}
+    unmasked = {mark.array for mark in received if mark.audience.mask is None}
     uses: set[Var] = set()
     for mark in received:
         if mark.audience.mask in masks:
             informed = graph.find_dependents([masks[mark.audience.mask]])
-            uses |= graph.find_dependents([mark.array], whole | informed - {mark.array}, later=False)
+            uses |= graph.find_dependents([mark.array], unmasked | informed - {mark.array}, later=False)
     return uses
 
 

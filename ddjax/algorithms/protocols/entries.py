@@ -72,9 +72,10 @@ class Protocol(NamedTuple):
     sends_probabilities: bool
     second_model: str
     server_inputs: str
+    common_start: bool
 
 
-def make_protocol_entry(protocol: Protocol, title: str, common_start: bool = True) -> AlgorithmEntry:
+def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
     """Make the entry of a protocol, whose parameters get the settings of the same names."""
     function = protocol.function
     parameters = [*inspect.signature(function).parameters.values()] if inspect.isfunction(function) else []
@@ -109,10 +110,9 @@ def make_protocol_entry(protocol: Protocol, title: str, common_start: bool = Tru
         traits.add("server_predicts")
     fewest_bits = 2 if protocol.sends_probabilities else 4
     quantity = "soft_decisions" if protocol.sends_probabilities else "parameters"
-    build = functools.partial(_build_algorithm, protocol)
     return AlgorithmEntry(
         function.__name__,
-        build if common_start else functools.partial(build, _common_start=False),
+        functools.partial(_build_algorithm, protocol),
         uses=(*TRAINING, *MIXING) if protocol.graph else WITH_SERVER,
         settings=settings,
         mixes=quantity if protocol.graph else "",
@@ -146,7 +146,6 @@ def _build_algorithm(
     _reference_batch_size: int = 0,
     _server: Population | None = None,
     _second: Population | None = None,
-    _common_start: bool = True,
     **parameters: Any,
 ) -> Algorithm:
     function = protocol.function
@@ -159,7 +158,7 @@ def _build_algorithm(
         _server,
         is_reference_at_server=protocol.reference == "server",
         mixer=mixer,
-        common_start=_common_start,
+        common_start=protocol.common_start,
         needs_checks=True,
         second=_second,
         is_server_on_features=protocol.server_inputs == "features",

@@ -277,7 +277,8 @@ def _describe_readings(
     assumed = describe(dict.fromkeys(owner_levels[:1], "owner") | {level: "label"})
     training = [parts[:-1] for parts in examples["train"]]
     has_owners = options.partition.startswith("natural") and owner_levels
-    for rival in () if options.target_column or has_owners else levels.list_varying_levels(training):
+    is_chosen = options.target_column or options.classes or has_owners
+    for rival in () if is_chosen else levels.list_varying_levels(training):
         names = levels.list_names({*training}, rival)
         if rival != level and not (levels.are_owner_names(names) or levels.are_part_names(names)):
             choices = (f"--target_column={_describe_level(training, choice)}" for choice in sorted((level, rival)))

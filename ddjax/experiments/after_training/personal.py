@@ -7,6 +7,7 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.experiments.construction.factory import find_end_of_warmup
 from ddjax.learning import TASKS
 from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement
 from ddjax.settings.record import Record
@@ -16,7 +17,9 @@ from ddjax.simulation.summaries import drop_nan, format_score, score_statistics
 
 
 def _measure_personalized(run: Experiment, state: Any, last: Evaluation) -> np.ndarray:
-    return evaluate_personalized(run.simulation, state, run.settings.seed, run.settings.personal_steps)
+    settings = run.settings
+    first_step = find_end_of_warmup(settings, run.population.steps_per_round(run.problem.private_indices.shape[1]))
+    return evaluate_personalized(run.simulation, state, settings.seed, settings.personal_steps, first_step)
 
 
 def _summary_lines(run: Experiment, metric: str, score: np.ndarray) -> Iterator[tuple[str, str, str]]:

@@ -274,8 +274,9 @@ def _build_checked(
     if settings.weights:
         hyperparameters["weights"] = inputs.read_weights(settings)
     mixer = factory.build_mixer(settings.entry.mixes, settings, hyperparameters)
-    topology = factory.build_run_topology(settings, mixer)
     profiles = load_profiles(settings.clock, settings.devices, settings.seed)
+    inputs.check_enough_examples(settings)
+    topology = factory.build_run_topology(settings, mixer)
     mesh = meshes.choose_mesh(mesh, settings, is_pooled="pooled" in settings.entry.traits)
     capacity.check_memory_before_loading(settings, topology, device_groups(settings))
 

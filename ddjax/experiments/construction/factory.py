@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from ddjax import schedules
@@ -81,6 +82,7 @@ from ddjax.types import Algorithm, Device, Learner, Mixer, Problem, working_dtyp
 Hyperparameters = Mapping[str, Any]
 OPTIONAL = select_fields(lambda field: field.is_omitted_at_zero).keys()
 L2_PENALTY = "L2 penalty"  # key of the weight decay among the hyperparameters if it is a part of the loss
+_PROBED_ROUNDS = 4096  # at most, in the search for the end of a warm-up
 
 
 class NotAVariantError(InputError):
@@ -509,6 +511,16 @@ def _schedule_rates_by_round(settings: Record, initial: Any, steps: int) -> opta
     else:
         return _build_step_sizes(settings, "learning_rate", initial)
     return lambda round: by_step(round * steps)
+
+
+def find_end_of_warmup(settings: Record, steps: int) -> int:
+    """Return the first step with the run's largest learning rate; a round has `steps` steps."""
+    rounds = np.unique(np.linspace(0, settings.rounds, _PROBED_ROUNDS).astype(np.int32))
+    try:
+        rates = jax.vmap(_schedule_rates_by_round(settings, settings.learning_rate or 1.0, steps))(rounds)
+    except (ValueError, TypeError):  # the optimizer needs the model's parameters, as one with masks does
+        return 0
+    return int(rounds[np.argmax(rates)]) * steps
 
 
 def build_configured_server_optimizer(

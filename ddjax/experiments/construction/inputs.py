@@ -53,6 +53,7 @@ from ddjax.text.commands import command_invocation
 from ddjax.types import Problem
 
 FOR_CLASSES = select_fields(lambda field: field.needs_classes).keys()
+_FEW_DEVICES = 1000  # whose graph is built within seconds, even if it is dense
 
 
 class DeviceGroup(NamedTuple):
@@ -426,6 +427,19 @@ def _read_reference(settings: Record, dataset: data.Dataset, attributes: dict[st
         x = fit_length(np.asarray(reference.x_train), dataset.x_train.shape[1], Padding(*padding))
         reference = reference._replace(x_train=x)
     return _adapt_to_pretrained(settings, reference, settings.reference_dataset)._replace(raw=None)
+
+
+def check_enough_examples(settings: Record) -> None:
+    """Refuse more devices than examples before a graph is built, if that can take longer than reading the data."""
+    if (
+        settings.devices <= _FEW_DEVICES
+        or "topology" not in settings.used
+        or data.find_dataset(settings.dataset).generated
+    ):
+        return
+    count = len(load_device_dataset(settings).y_train)
+    if count < settings.devices:
+        raise InputError(f"{count} private examples are too few for {settings.devices} devices; use fewer devices")
 
 
 def prepare_inputs(

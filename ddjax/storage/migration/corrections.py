@@ -32,6 +32,7 @@ from ddjax.models.hub import is_pretrained
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.networks import TOPOLOGIES
 from ddjax.registry import Registry
+from ddjax.schedules import SCHEDULES
 from ddjax.settings.usage import learns_from_reference
 from ddjax.storage.migration.defaults import list_choco_steps
 from ddjax.storage.migration.inputs import examine_dataset, identify_sources, is_misread
@@ -106,6 +107,7 @@ class Correction(NamedTuple):
       concerns: function that says whether an earlier run used what was corrected.
       was_kept: whether work that had begun kept the error until 0.12, even in runs that were added to its sweep.
       changes_bytes: whether the error always changed the traffic. A resumed run then shows whether it has the error.
+      is_after_training: whether it concerns only a measurement after the last round, which a resumed run takes anew.
     """
 
     revision: int
@@ -113,6 +115,7 @@ class Correction(NamedTuple):
     concerns: Callable[[_Run], Any] = bool
     was_kept: bool = False
     changes_bytes: bool = False
+    is_after_training: bool = False
 
     def describe(self) -> str:
         """Name the release with the correction, and what was wrong."""
@@ -356,6 +359,12 @@ def _is_changed_protocol(run: _Run) -> bool:
     """Return whether a user's protocol would get other starts in its sweep, or other messages in its run."""
     is_protocol = run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
     return is_protocol and bool(run.job == "sweep" or run["compressor"] or run["byzantine"] or run["message_loss"])
+
+
+def _may_personalize_after_warmup(run: _Run) -> bool:
+    has_own_rate = run.has_own("optimizer", OPTIMIZERS) or run.has_own("learning_rate_schedule", SCHEDULES)
+    has_warmup = run["learning_rate_warmup"] or re.match("cosine:[1-9]", run["learning_rate_schedule"])
+    return bool(run["personal_steps"] and (has_warmup or has_own_rate))
 
 
 def _answers_coarsely(run: _Run) -> bool:
@@ -755,6 +764,7 @@ _CORRECTIONS = (
         13,
         "if its models are very confident, the ROC AUC was too low, because probabilities were rounded to 1",
         lambda run: "roc_auc" in run["metrics"].split("+"),
+        is_after_training=True,
     ),
     Correction(
         13,
@@ -781,5 +791,11 @@ _CORRECTIONS = (
     Correction(14, "--augment took the channels of images for their height", _augments_channels_first),
     Correction(
         14, "the server's arrays had fewer bits than in a consensus rule", _answers_coarsely, changes_bytes=True
+    ),
+    Correction(
+        14,
+        "if its learning rate has a warm-up, --personal_steps took the first rate of that warm-up",
+        _may_personalize_after_warmup,
+        is_after_training=True,
     ),
 )

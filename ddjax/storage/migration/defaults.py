@@ -27,6 +27,9 @@ def find_earlier_defaults(flags: Mapping[str, Any], release: int, config: Mappin
         values["learning_rate"] = picked.get("learning_rate", CONSTANT_RATE)
     if release <= 8 and has_estimates(flags):
         values["uniform_start"] = True
+    level = re.search(r"the classes are the folders on level (\d+)", " ".join(config.get("data", {}).get("notes", ())))
+    if release <= 12 and level and not flags.get("target_column"):  # later releases ask if there are two levels
+        values["target_column"] = level[1]
     steps = list_choco_steps(flags)
     if release <= 8 and len(steps) == 1:
         values["choco_step_size"] = min(steps)

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.version import FORMAT, __version__
+from ddjax.version import FORMAT, REVISION, __version__
 
 ORIGIN = "origin"  # key under which a translated record has the fields of its `Release`
 # A setting of today's `fedmd`. Flags without it are of the first format, whose `fedmd` was another algorithm.
@@ -41,6 +41,11 @@ def read_origin(record: Mapping[str, Any], flags: Mapping[str, Any]) -> Release:
         return Release(record["format"], record["revision"])
     release = record.get("defaults_of", "0.5" if record.get("earlier_defaults", True) else "0.6")
     return Release(1 if has_first_format(flags) else 2, int(release.removeprefix("0.")))
+
+
+def predates_corrections(record: Mapping[str, Any]) -> bool:
+    """Return whether a release with fewer corrections wrote a record; a new sweep's empty plan counts as today's."""
+    return record.get("revision", REVISION) < REVISION
 
 
 def has_first_format(flags: Mapping[str, Any]) -> bool:

@@ -88,7 +88,7 @@ def _prepare_once(root: Path, name: str, version: str) -> Path:
     with _explain_failures(name, root), _without_bucket():
         builder = _make_builder(root, name, version)
         root.mkdir(parents=True, exist_ok=True)
-        lock = filelock.FileLock(root / f".{builder.name}.lock", timeout=_LOCK_SECONDS)
+        lock = filelock.SoftFileLease(root / f".{builder.name}.lock", timeout=_LOCK_SECONDS)
         with waiting_for(f"waiting for another process that prepares tfds:{name}"):
             acquired = lock.acquire()
         with acquired:

@@ -1,0 +1,48 @@
+"""The record of the call that has built a component, by which stored runs recognize it.
+
+A hash of the component itself would depend on how ddjax's functions name their variables.
+"""
+
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any, ParamSpec, TypeVar
+
+Arguments = ParamSpec("Arguments")
+Component = TypeVar("Component")
+
+
+@dataclasses.dataclass(frozen=True)
+class Call:
+    """The `name` of a function of ddjax, its `arguments` other than defaults, and what it has `built`.
+
+    All calls are equal, so that they do not tell equal components apart.
+    """
+
+    name: str = dataclasses.field(compare=False)
+    arguments: Mapping[str, Any] = dataclasses.field(compare=False, repr=False)
+    built: Any = dataclasses.field(default=None, compare=False, repr=False)
+
+    @classmethod
+    def of(cls, function: Callable, /, *arguments: Any, **keywords: Any) -> "Call":
+        """Describe a call, whether it gives its arguments by position or by name."""
+        signature = inspect.signature(function)
+        bound = signature.bind(*arguments, **keywords).arguments
+        chosen = {name: x for name, x in bound.items() if not _is_default(x, signature.parameters[name].default)}
+        return cls(function.__name__, chosen)
+
+
+def record_call(factory: Callable[Arguments, Component]) -> Callable[Arguments, Component]:
+    """Let a function note its call in the field `call` of the named tuple that it returns."""
+
+    @functools.wraps(factory)
+    def build(*arguments: Arguments.args, **keywords: Arguments.kwargs) -> Component:
+        built: Any = factory(*arguments, **keywords)
+        return built._replace(call=dataclasses.replace(Call.of(factory, *arguments, **keywords), built=built))
+
+    return build
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    return value is default or (isinstance(value, str | int | float) and value == default)
