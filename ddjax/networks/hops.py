@@ -33,8 +33,10 @@ def hops_if_sparse(matrix: scipy.sparse.csr_array) -> tuple[int, ...]:
     Return an empty tuple if the graph is not circulant, or if it has more than `N / 8` offsets. Beyond that number, a
     dense matrix multiplication was measured to be faster on a CPU than a sum of shifted arrays.
     """
-    links = matrix.tocoo()
     devices = matrix.shape[0]
+    if matrix.nnz > devices * (devices / 8 + 1):
+        return ()
+    links = matrix.tocoo()
     linked = links.row != links.col
     hops, _ = find_hops(links.row[linked], links.col[linked], devices)
     return hops if len(hops) <= devices / 8 else ()

@@ -92,7 +92,7 @@ def _wait_for_lease(lock: filelock.SoftFileLease, name: str) -> bool:
     if (owner := lock.owner) and owner.hostname == _find_host_name():
         return False
     with contextlib.suppress(filelock.Timeout), waiting_for(f"waiting for the lock of {name} to expire"):
-        return bool(lock.acquire(timeout=1.2 * _LEASE_SECONDS))
+        return bool(lock.acquire(timeout=_LEASE_SECONDS + 3))
     return False
 
 
