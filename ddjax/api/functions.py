@@ -117,7 +117,7 @@ def train(
         raise InputError(f"callbacks takes a list of functions or of ddjax.Callback instances, got {callbacks!r}")
     observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
-    caller = caller._replace(programs=_LAST_PROGRAMS)
+    caller = caller._replace(programs=_LAST_PROGRAMS, is_verbose=verbose)
     with errors_in_keywords(keywords):
         request = read_keywords(keywords, sweeping=False)
         collector = RunCollector()

@@ -14,11 +14,13 @@ not those selected under a limit on the bytes sent.
 """
 
 import dataclasses
+import functools
 import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from ddjax.backend.host import available_cores
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.errors import InputError
@@ -80,7 +82,7 @@ class ReportSettings:
     )
 
 
-def run_report(command_line: CommandLine) -> None:
+def run_report(command_line: CommandLine, workers: int = 0) -> None:
     """Write a report on the sweeps in the folders that the command line names."""
     settings = command_line.take(ReportSettings)
     arguments = command_line.arguments
@@ -97,7 +99,14 @@ def run_report(command_line: CommandLine) -> None:
     }
     with observe_waits(WaitDisplay()):
         page = write_report(
-            arguments, output, stored_name(settings.x), goals, say=print, where=" ".join(settings.where), **options
+            arguments,
+            output,
+            stored_name(settings.x),
+            goals,
+            say=print,
+            where=" ".join(settings.where),
+            workers=workers,
+            **options,
         )
     print(f"written to {page}")
 
@@ -105,7 +114,9 @@ def run_report(command_line: CommandLine) -> None:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command with the arguments of the process, or with `argv`, and return its exit code."""
     summary = f"Write an HTML report on one or several sweeps:\n\n  {command_invocation('report')} runs/sizes"
-    return run_with_flags(run_report, setting_fields(ReportSettings), summary, argv, arguments="SWEEP_DIR...")
+    workers = available_cores() - 1 if argv is None else 0  # a further process would import a caller's script again
+    run = functools.partial(run_report, workers=workers)
+    return run_with_flags(run, setting_fields(ReportSettings), summary, argv, arguments="SWEEP_DIR...")
 
 
 if __name__ == "__main__":

@@ -24,6 +24,7 @@ NEXT_TOKEN = "next_token"  # the third task, only for texts
 # If no task is set, floating-point numbers that look like labels are classes only if they have at most MOST_LABELS
 # different values, and each value occurs at least _OFTEN times on average.
 MOST_LABELS, _OFTEN = 20, 5
+_FIRST_ROWS = 1000
 _BESIDE_GAP = 20  # examples; a count or a measurement skips a number only where its values are rare
 _UNSEEN_SHARE = 0.4  # largest share of the test set that may belong to classes without training examples
 
@@ -81,9 +82,10 @@ def read_targets(
     notes: list[str] = []
     if train.dtype.kind == test.dtype.kind == "U" and train.ndim == 1 and not verbatim:
         texts, changes = unify_spellings(_encode_texts(train))
-        notes += [f"the classes are read with {changes}"] if changes else []
-        train = np.array(texts.distinct)[texts.codes]
-        test = spell_like(test, texts.distinct)
+        if changes:
+            notes.append(f"the classes are read with {changes}")
+            train = np.array(texts.distinct)[texts.codes]
+        test = train if same else spell_like(test, texts.distinct)
     if train.ndim == 2 and task != "regression" and one_hot(train) and one_hot(test):
         notes.append("one-hot rows are read as classes; to predict them as numbers, use --task=regression")
         train = train.argmax(1)
@@ -113,7 +115,7 @@ def read_targets(
                 values = np.unique(train)
                 count = len(values)
                 if train.ndim == 1 and integral and count <= MOST_LABELS:
-                    _refuse_unknown_marks(train, names[0])
+                    _refuse_unknown_marks(*_factorize(train), names[0])
                 if train.ndim == 1 and integral and (count <= MOST_LABELS or len(train) >= _OFTEN * count):
                     notes.append(
                         f"the target has {count} different whole numbers, which are predicted as numbers; if they are "
@@ -121,14 +123,26 @@ def read_targets(
                     )
                 return _regression_targets(train, test, names, notes)
             notes.append("whole-number targets are read as classes; to predict them as numbers, use --task=regression")
+    values, codes = _factorize(train)
     if not task:
-        _refuse_unknown_marks(train, names[0])
-    return _classification_targets(train, test, names, notes)
+        _refuse_unknown_marks(values, codes, names[0])
+    return _classification_targets(train, test, (values, codes), names, notes)
+
+
+def _factorize(y: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the sorted distinct values of `y` `[M]`, and each one's place there; the first rows have most classes."""
+    values = np.unique(y[:_FIRST_ROWS])
+    codes = np.searchsorted(values, y)
+    is_new = values.take(codes, mode="clip") != y
+    if is_new.any():
+        values = np.union1d(values, y[is_new])
+        codes = np.searchsorted(values, y)
+    return values, codes
 
 
 def _encode_texts(y: np.ndarray) -> Texts:
-    distinct = np.unique(y)
-    return Texts(distinct.tolist(), np.searchsorted(distinct, y.ravel()))
+    distinct, codes = _factorize(y.ravel())
+    return Texts(distinct.tolist(), codes)
 
 
 def spell_like(y: np.ndarray, classes: Sequence[str]) -> np.ndarray:
@@ -141,16 +155,16 @@ def spell_like(y: np.ndarray, classes: Sequence[str]) -> np.ndarray:
     return np.array(spelled, str)[texts.codes].reshape(y.shape)
 
 
-def _refuse_unknown_marks(y: np.ndarray, name: str) -> None:
+def _refuse_unknown_marks(values: np.ndarray, codes: np.ndarray, name: str) -> None:
     """Raise `InputError` if a usual sign of an unknown class stands beside names, or labels that count from 0 or 1."""
-    values = np.unique(y)
-    if 2 * len(values) > len(y):  # which are no classes
+    if 2 * len(values) > len(codes):  # which are no classes
         return
+    counts = np.bincount(codes)
     for sign in (-999, -100, -1, 99, 255, 999):
-        is_marked = y == str(sign) if y.dtype.kind == "U" else y == sign
-        if is_marked.any() and _is_out_of_place(sign, values, is_marked.mean()):
+        count = counts[values == (str(sign) if values.dtype.kind == "U" else sign)].sum()
+        if count and _is_out_of_place(sign, values, count / len(codes)):
             raise InputError(
-                f"{name} has the label {sign} in {is_marked.sum():,} examples; if it marks an unknown class, "
+                f"{name} has the label {sign} in {count:,} examples; if it marks an unknown class, "
                 "remove these examples, and if it is a class, set --task=classification"
             )
 
@@ -188,7 +202,8 @@ def _clean_targets(y: np.ndarray, name: str, keeps_texts: bool = False) -> np.nd
         except ValueError:
             return numbers.values[codes]
         return np.array(integers if max(map(abs, integers), default=0) < 2**63 else texts)[codes]
-    if (by_row := numbers.take(codes.ravel())).mostly and not is_switch(texts):
+    has_numbers = (~numbers.strange | numbers.like).any()
+    if has_numbers and (by_row := numbers.take(codes.ravel())).mostly and not is_switch(texts):
         row = int((by_row.strange if by_row.strange.any() else by_row.missing).argmax())
         raise InputError(
             f"{name} holds {texts[codes.flat[row]]!r} (row {row}) among numbers; correct this value or remove the row"
@@ -245,9 +260,14 @@ def _are_rare_classes(labels: np.ndarray, test: np.ndarray, unknown: np.ndarray)
     return not is_shifted and min(low, 0) <= new[0] and new[-1] <= high + len(new) * np.diff(labels.astype(float)).max()
 
 
-def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[str, str], notes: list[str]) -> Targets:
-    values = np.unique(train)
-    y_train = np.searchsorted(values, train)
+def _classification_targets(
+    train: np.ndarray,
+    test: np.ndarray,
+    factorized: tuple[np.ndarray, np.ndarray],
+    names: tuple[str, str],
+    notes: list[str],
+) -> Targets:
+    values, y_train = factorized
     if len(values) < 2:
         raise InputError(f"{names[0]} holds only one class, {_format_class_name(values[0])}; at least two are needed")
     if 2 * len(values) > len(train):
@@ -255,7 +275,7 @@ def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[st
             f"{names[0]} holds {len(values)} different labels in {len(train)} rows (the first label is "
             f"{_format_class_name(values[0])}); a class needs at least two examples on average" + _suggest_remedy(train)
         )
-    if (unknown := ~np.isin(test, values)).any():
+    if test is not train and (unknown := ~np.isin(test, values)).any():
         if not _are_rare_classes(values, test, unknown):
             row = int(unknown.argmax())
             raise unknown_label_error(names, test[row], row, values)
@@ -268,7 +288,7 @@ def _classification_targets(train: np.ndarray, test: np.ndarray, names: tuple[st
         notes.append(f"classes with a single training example: {join_names([class_names[label] for label in once])}")
     if train.dtype.kind in "iuf" and not np.array_equal(values, np.arange(len(values))):
         notes.append(f"the labels {join_names(class_names)} are renumbered from 0 to {len(values) - 1}")
-    place = np.searchsorted(values, test)
+    place = y_train if test is train else np.searchsorted(values, test)
     return Targets(y_train.astype(np.int32), place.astype(np.int32), len(values), class_names, tuple(notes))
 
 

@@ -13,9 +13,10 @@ import pandas as pd
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.figure_style import Figure
-from ddjax.figures.line_figure import draw_figure, draw_into, draw_panel, figure_bytes, parse_width
+from ddjax.figures.line_figure import draw_figure, draw_into, figure_bytes, parse_width
 from ddjax.figures.looks import Look
 from ddjax.figures.panels import Panel, check_spread
+from ddjax.figures.workers import draw_panels
 from ddjax.reports.alone import compare_with_local
 from ddjax.reports.comparison import Comparison, compare_runs, split_names
 from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, summarize_seeds
@@ -62,6 +63,8 @@ class Report:
     Raises:
       InputError: `x`, the targets or `where` do not apply to the runs.
     """
+
+    _pool: Any = None  # of processes that help to draw, if the command `ddjax report` writes the files
 
     def __init__(
         self,
@@ -283,11 +286,10 @@ class Report:
         comparison = self._compare(**options)
         inches = parse_width(width)
         previous_files = _previous_report_files(output)
-        groups = {
-            heading: [(panel, draw_panel(panel, inches)) for panel in panels]
-            for heading, panels in self._groups.items()
-        }
-        if has_different_devices(sweep) and (graphs := draw_graphs(sweep, curves)):
+        results = draw_panels([panel for panels in self._groups.values() for panel in panels], inches, self._pool)
+        graphs = has_different_devices(sweep) and draw_graphs(sweep, curves)
+        groups = {heading: [(panel, next(results)) for panel in panels] for heading, panels in self._groups.items()}
+        if graphs:
             groups[OF_DEVICES].append((add_report_call(graphs[0], sweep, self._request), graphs[1]))
         drawings = [drawn for members in groups.values() for drawn in members]
         leading = choose_leading_panels(sweep, curves, self._panels, self._clock if self._is_asynchronous else "bytes")

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.backend.waits import waiting_for
+from ddjax.figures.workers import start_workers
 from ddjax.reports.collection import Report
 from ddjax.reports.read import read_results
 
@@ -16,6 +17,7 @@ def write_report(
     target_accuracies: Sequence[float] = (),
     say: Callable[[str], None] = lambda line: None,
     where: str = "",
+    workers: int = 0,
     **options: Any,
 ) -> Path | str:
     """Write a report on one or several sweeps.
@@ -28,6 +30,7 @@ def write_report(
         The default is the `--target_accuracy` of the sweeps.
       say: called with each line of a short summary of the sweeps, before the figures are drawn.
       where: the runs to include, as in `algorithm=dsgd,choco topology=ring`.
+      workers: number of further processes that draw figures.
       **options: further arguments of `Report.save`.
 
     Returns:
@@ -36,10 +39,12 @@ def write_report(
     Raises:
       InputError: a sweep cannot be read, `output` holds other files, or `x` or the targets do not apply to the sweeps.
     """
-    with waiting_for("reading the runs"):
-        report = Report(read_results(folders), x, target_accuracies, where, options.pop("spread", ""))
-    say(repr(report))
-    if report.note:
-        say(f"note: {report.note}")
-    with waiting_for("writing the figures and tables"):
-        return report.save(output, **options)
+    with start_workers(workers) as pool:
+        with waiting_for("reading the runs"):
+            report = Report(read_results(folders), x, target_accuracies, where, options.pop("spread", ""))
+        report._pool = pool
+        say(repr(report))
+        if report.note:
+            say(f"note: {report.note}")
+        with waiting_for("writing the figures and tables"):
+            return report.save(output, **options)

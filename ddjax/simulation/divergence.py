@@ -1,5 +1,6 @@
 """Detection of runs that have diverged although their losses are still finite."""
 
+import math
 from typing import Any, NamedTuple
 
 import jax
@@ -62,6 +63,9 @@ def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem) 
     outputs = jnp.log(jnp.maximum(s, jnp.finfo(s.dtype).tiny)) if task is CLASSIFICATION else s
     model_loss = jax.vmap(task.loss, (0, None))(outputs, problem.y[rows]).mean(-1)
 
+    if task is CLASSIFICATION:
+        start = jnp.maximum(model_loss, math.log(s.shape[-1])).astype(dtype)
+        return DivergenceMonitor(start, start)
     zeros = jnp.zeros((1, s.shape[-1]), dtype)  # one row: with one per example, XLA would fold a large constant
     uninformed = jax.vmap(jax.vmap(lambda y: task.loss(zeros, y[None])[0]))(problem.y[indices])
     counted = jnp.arange(indices.shape[1]) < counts[:, None]

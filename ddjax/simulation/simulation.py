@@ -207,7 +207,8 @@ class _AlgorithmMaker:
         algorithm = self.built or self.source
         if not isinstance(algorithm, Algorithm):
             algorithm = algorithm(self.values if self.compiles_values else traced)
-            if self.mesh.size > 1 and sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu":
+            is_on_cpu = sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu"
+            if self.compiles_values and self.mesh.size > 1 and is_on_cpu:
                 self.built = algorithm
         return with_faults(algorithm) if self.is_faulty else algorithm
 
@@ -234,11 +235,11 @@ class Simulation:
       problem: data and graph; the arrays are copied to the accelerators that need them. For calling `lower`, shapes
         (`jax.ShapeDtypeStruct`) can stand in for the data.
       mesh: mesh with the axis `devices`; `None` for all accelerators.
-      hyperparameters: pytree of numbers. If the mesh has one accelerator, they are inputs of the compiled code, so
-        `with_problem` can replace them without recompiling. If it has several, they are compiled in as constants.
+      hyperparameters: pytree of numbers. They are inputs of the compiled code, so `with_problem` can replace them
+        without recompiling. If the mesh spans processes, they are compiled in as constants.
       timing: speeds of the devices, to simulate time and energy; `None` to simulate neither.
-      compiles_values: whether to compile the hyperparameters in as constants, even on one accelerator. This also
-        happens automatically if the algorithm branches on their values.
+      compiles_values: whether to compile the hyperparameters in as constants. This also happens automatically if the
+        algorithm branches on their values.
       inspects: whether to trace the algorithm twice, to detect impure user code, such as calls of `np.random` or Python
         counters.
 
@@ -268,8 +269,7 @@ class Simulation:
         self.mesh = mesh or sharding.make_device_mesh()
         self.hyperparameters = hyperparameters
         self.reference_bytes = 0  # which all devices together receive before the first round
-        # A function that is mapped over several shards must not close over a traced value.
-        compiles_values = compiles_values or self.mesh.size > 1
+        compiles_values = compiles_values or self.mesh.is_multi_process
         is_faulty = isinstance(problem.network, Faulty)
         self._make = _AlgorithmMaker(algorithm, hyperparameters, self.mesh, compiles_values, is_faulty)
         with explain_mistakes():
@@ -324,8 +324,10 @@ class Simulation:
                     key = abstract_key()
                     jax.eval_shape(start_and_predict, key, tree_shapes(self.problem), self.hyperparameters)
             return traced
-        except TypeError:  # as for `if` on a traced number
-            if self._make.compiles_values or self.hyperparameters is None:
+        except Exception as error:
+            # A `TypeError` comes from `if` on a traced number. Within a shard, JAX may refuse one with any error.
+            may_need_values = isinstance(error, TypeError) or self.mesh.size > 1
+            if self._make.compiles_values or self.hyperparameters is None or not may_need_values:
                 raise
         self._make.compiles_values = True
         return self._trace_with_fallback(state, inspects)
@@ -426,7 +428,7 @@ class Simulation:
 
         Raises:
           ValueError: if the problem has other shapes than the current one, or if the hyperparameters change although
-            they are compiled in as constants, as on a mesh of several accelerators.
+            they are compiled in as constants, as on a mesh that spans processes.
           InputError: if the algorithm rejects the problem.
         """
         fields = zip(Problem._fields, problem, self._unplaced, self.problem, strict=False)
@@ -435,7 +437,7 @@ class Simulation:
         if tree_shapes(placed) != tree_shapes(self.problem) or not self.takes(hyperparameters):
             raise ValueError(
                 "a compiled simulation takes only problems with the shapes for which it was compiled, and it takes "
-                "other hyperparameters only on a single shard"
+                "other hyperparameters only if they are no constants of its programs"
             )
         clone = copy.copy(self)
         clone._current = self._make(hyperparameters)

@@ -72,6 +72,7 @@ class Caller(NamedTuple):
       own_process: true if a ddjax command started the run, and false if a user's program did. A command always writes
         an output folder, and may set JAX's floating-point precision for the whole process. A user's program writes a
         folder only if `output_dir` is set.
+      is_verbose: whether `say` shows anything; otherwise, the run is not described.
       programs: where a caller that starts several runs keeps their programs.
     """
 
@@ -80,6 +81,7 @@ class Caller(NamedTuple):
     interrupted: Callable[[], bool] = lambda: False
     own_process: bool = False
     programs: LastPrograms | None = None
+    is_verbose: bool = True
 
 
 class TrainingEnd(NamedTuple):
@@ -241,7 +243,8 @@ def _train(
     first_round = int(resume[0].state.round) if resume else 0
     if first_round > settings.rounds:
         raise InputError(f"cannot resume with --rounds={settings.rounds}: the checkpoint is of round {first_round}")
-    lines = [*describe_experiment(experiment, request.present), f"  memory     {memory}"]
+    lines = [*describe_experiment(experiment, request.present)] if caller.is_verbose else []
+    lines.append(f"  memory     {memory}")
     lines += [f"  note       {note}" for note in notes if note]
     selection = select_models(experiment)
     if folder:

@@ -109,7 +109,8 @@ def parse_columns(
     parsed = dict(zip(names, map_in_parallel(parse, names, table.rows), strict=True))
     plain = [column.numbers for column in parsed.values() if column.kind == "numbers"]
     signs = {numbers.decimal for numbers in plain if not numbers.strange.any()} - {""}
-    parsed = {name: _complete(table, name, column, signs) for name, column in parsed.items()}
+    completed = map_in_parallel(lambda name: _complete(table, name, parsed[name], signs), names, table.rows)
+    parsed = dict(zip(names, completed, strict=True))
     for name in parsed.keys() & {*verbatim} - {target}:
         if parsed[name].numbers.strange.any() or parsed[name].unsure:
             parsed[name] = ParsedColumn.from_texts(table.encode(name))

@@ -1,0 +1,37 @@
+"""Processes that draw the figures of a report beside the main process; Matplotlib holds Python's lock."""
+
+import contextlib
+import multiprocessing
+import multiprocessing.pool
+import signal
+from collections.abc import Iterator, Sequence
+
+from ddjax.figures.line_figure import Drawing, Panel, draw_panel
+
+_MOST_WORKERS = 8  # each takes about 300 MB
+
+
+@contextlib.contextmanager
+def start_workers(count: int) -> Iterator[multiprocessing.pool.Pool | None]:
+    """Start processes, which import their libraries while the caller reads; with a `count` of 0, yield `None`."""
+    if not count:
+        yield None
+        return
+    with multiprocessing.get_context("spawn").Pool(min(count, _MOST_WORKERS), _ignore_interrupts) as pool:
+        yield pool
+
+
+def _ignore_interrupts() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+def draw_panels(panels: Sequence[Panel], inches: float, pool: multiprocessing.pool.Pool | None) -> Iterator[Drawing]:
+    """Let the `pool` begin with the last panel; the iterator draws each panel that is not ready, so it never waits."""
+    places = reversed(range(len(panels)))
+    jobs = {place: pool.apply_async(draw_panel, (panels[place], inches)) for place in places} if pool else {}
+
+    def collect(place: int) -> Drawing:
+        job = jobs.get(place)
+        return job.get() if job and job.ready() and job.successful() else draw_panel(panels[place], inches)
+
+    return map(collect, range(len(panels)))
