@@ -73,7 +73,7 @@ def queue_workload(workload: Workload, allocation: Allocation, platform: str) ->
     """Return a program with the nominal times of a workload."""
     batches = range(math.ceil(workload.runs / allocation.width))
     seconds = estimate_batch_seconds(workload, allocation)
-    if allocation.accelerators > 1:  # the hyperparameters are constants of such a program, so each run may compile
+    if allocation.accelerators > 1:  # each run may get other accelerators, for which it compiles again
         return BatchQueue(batches, 0, seconds + _COMPILING, 0.0, allocation.accelerators, platform == "cpu")
     return BatchQueue(batches, 0, seconds, _COMPILING)
 
