@@ -119,6 +119,17 @@ def _refuse_separate_labels(spec: str, folder: Path) -> None:
 def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
     """Load the dataset that `spec` names, or make one from a table or from arrays.
 
+    A standard dataset is taken from the first of these places; the second and third apply only to MNIST, Fashion-MNIST
+    and CIFAR. (1) A file or folder with exactly its name, in the current folder. (2) `NAME.npz` in `data_dir`, by
+    default the current folder. (3) torchvision's files, or PFLlib's `rawdata`, in `data_dir`, by default in `.`,
+    `data`, `datasets`, `~/data` or `~/datasets`. (4) The Hugging Face Hub, downloaded into `data_dir` or its cache.
+
+    Copies of an example stay on one side of each split. Equal inputs do not count as copies in these cases:
+
+    - The columns allow few combinations, or equal inputs often have different targets.
+    - There are fewer than ten of them, and they make up less than 1 % of the examples.
+    - More than ten examples, and more than 5 % of all, have the same input, such as a row of zeros.
+
     Args:
       spec: the data, in one of these forms: a name in `DATASETS` with its arguments (such as `digits` or
         `synthetic_classification:4:60:0.5`), a path (such as `mine.npz`), a pattern of paths (such as

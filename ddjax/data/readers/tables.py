@@ -47,7 +47,15 @@ def read_csv(
     of texts is one-hot encoded, with one input for each distinct text in the training rows; a missing text is encoded
     as all zeros. Texts that differ only in leading, trailing or doubled spaces count as the same text.
 
-    Identifiers and columns without a name, such as the index that pandas writes, are ignored.
+    Identifiers and columns without a name, such as the index that pandas writes, are ignored. An identifier holds row
+    numbers, or has a name such as `patient_id` and either over 100 values or fewer than five rows per value. The second
+    column named `a` is called `a (2)`. In CSV and JSON, types follow from how the values are written. In Parquet, Arrow
+    and DataFrames, numbers and dates keep their types, and strings of digits, such as postcodes, become categories.
+
+    `Yes` and `yes` are one class or category, and so are `0` and `false`. Capitals stay significant among more than
+    five single letters, in the forms of one short code (`AA`, `Aa`, `aa`), inside words (`hid`, `hId`), and in a
+    `pandas.Categorical`. Whole numbers are classes if there are two of them, if at most 20 count up from −1, 0 or 1, or
+    if they fill most of their range but skip a value between frequent ones, as 1, 2, 3, 5, 6 do.
 
     Args:
       path: path of the file, or of a folder with one table for training and one for testing, such as `train.csv` and
