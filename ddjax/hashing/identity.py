@@ -238,12 +238,13 @@ class _Walk:
 
     def _visit_component(self, component: Any, part: str) -> None:
         """Visit the call that has built a component, and the fields that a copy has replaced."""
-        name = f"ddjax.{component.call.name}"
+        call = component.call
+        name = f"ddjax.{call.name}"
         self._add_library_name(name, part)
-        self._visit_fields(name, component.call.arguments)
+        self._visit_fields(name, call.arguments)
         if isinstance(component, tuple):
             fields = _read_tuple_fields(component).items()
-            changes = {field: x for field, x in fields if x is not getattr(component.call.built, field)}
+            changes = {field: x for field, x in fields if x is not getattr(call.built, field)}
             self._visit_fields(f"{name} with", changes)
 
     def _visit_array(self, value: Any, part: str) -> None:

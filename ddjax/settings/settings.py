@@ -184,10 +184,10 @@ class Settings:
         "",
         "Learning task: classification, regression, or next_token (language modelling). By default, the targets "
         "decide. Texts and integer arrays are class labels. Floating-point arrays and numeric table columns are class "
-        "labels if they are two whole numbers, or up to 20 consecutive ones from 0 or 1, that occur at least five "
-        "times on average; otherwise, they are regression targets. With --loss, classification says that the outputs "
-        "are logits of classes, and regression that they are plain values; by default, outputs [B, …, K] are logits if "
-        "the targets are integers [B, …].",
+        "labels if they are two whole numbers, or up to 20 that count from −1, 0 or 1 or skip a class, and occur at "
+        "least five times on average; otherwise, they are regression targets. With --loss, classification says that "
+        "the outputs are logits of classes, and regression that they are plain values; by default, outputs [B, …, K] "
+        "are logits if the targets are integers [B, …].",
         takes_sparse=True,
         zero_means="auto",
     )
@@ -904,7 +904,7 @@ class Settings:
     learning_rate: float = _training(
         0.0,
         "η: learning rate of local training; 0 means 0.05 for SGD and 0.001 for Adam. SGD gets less in regression and "
-        "for large inputs, and other adaptive optimizers get their customary rates.",
+        "for large inputs, and more for small ones. Other adaptive optimizers get their customary rates.",
         role=Role.HYPERPARAMETER,
         minimum=0,
         shared=True,

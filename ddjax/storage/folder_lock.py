@@ -11,7 +11,7 @@ from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.storage.files import is_vacant
 
-_LOCK = ".ddjax-lock"  # other tools, such as uv, keep a file `.lock`
+_LOCK = ".ddjax-lease"  # filelock never takes an empty file, such as one that `flock` has left
 _TRIES = 1000  # attempts to make a folder that other runs keep removing, or whose names they keep taking
 _LEASE_SECONDS = 30.0
 
@@ -19,7 +19,7 @@ _LEASE_SECONDS = 30.0
 class FolderLock:
     """Exclusive right of a process to write into a folder, until the process releases the folder or ends.
 
-    The right is a lease on the file `.ddjax-lock`, which needs no locks of the file system. A thread renews it. On the
+    The right is a lease on the file `.ddjax-lease`, which needs no locks of the file system. A thread renews it. On the
     same host, another process gets the folder as soon as the holder has ended. Another host cannot tell an ended holder
     from a suspended one, and takes the folder after 30 seconds without a renewal; so a holder asks `is_held` before it
     writes.

@@ -61,10 +61,10 @@ def test_a_mask_selects_the_senders_and_whole_numbers_cost_their_type():
 def test_only_floats_are_compressed_and_all_devices_decode_one_broadcast():
     net = open_net(compressor=compressor("bits:2"))
     numbers, labels = net.broadcast((X[0], np.arange(5, dtype=np.uint16)))
-    assert len(np.unique(numbers)) <= 4
+    assert 0 < np.abs(numbers - X[0]).max() <= np.ptp(X[0]) / 255  # a server's arrays have eight bits
     assert (numbers == numbers[0]).all()
     np.testing.assert_array_equal(labels, np.tile(np.arange(5), (DEVICES, 1)))
-    assert count_bytes(net) == DEVICES * (3 + 8 + 10)
+    assert count_bytes(net) == DEVICES * (12 + 8 + 10)
 
 
 def test_signs_of_marked_rows_have_a_scale_each_and_the_mask_has_a_bit_per_row():

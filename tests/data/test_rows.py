@@ -41,6 +41,7 @@ def test_one_of_several_processes_prepares_the_same_problem(monkeypatch, name):
     network, choices = build_topology("ring", 5).network, {"partition": "natural", "reference_size": 50}
     alone = getattr(synthetic, name)(1, 5, BLOCK + 500, 40)
     monkeypatch.setattr(jax, "process_count", lambda: 2)
+    monkeypatch.setattr(jax.distributed, "is_initialized", lambda: True)
     one_of_two = getattr(synthetic, name)(1, 5, BLOCK + 500, 40)
     assert isinstance(alone.x_train, np.ndarray)
     assert isinstance(one_of_two.x_train, Streamed)

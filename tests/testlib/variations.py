@@ -134,6 +134,7 @@ UNCHECKED = {
     **dict.fromkeys(("include", "recommended"), "it changes a run only through other settings"),
     "position_mask": "it needs a user's model with positions; see tests/api/test_batch_losses.py",
     "adapters": "it needs PyTorch",
+    "second_model": "it needs a user's protocol; see tests/algorithms/test_protocol_features.py",
     "server_model": "it needs a user's protocol; see tests/algorithms/test_protocols.py",
     **dict.fromkeys(("eval_every", "target_accuracy"), "it acts on the host, in the same way for all algorithms"),
     **dict.fromkeys(

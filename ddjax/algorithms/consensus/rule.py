@@ -112,7 +112,7 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     uses = [f"{STEP_SIZE}_schedule"] if STEP_SIZE in settings else []
     if attributes.get("follows_start"):
         uses.append("uniform_start")
-    build = partial(str, name)  # a rule has nothing to build
+    build = partial(_get_name, name)
     rule = ConsensusRule(name, build, uses=tuple(uses), settings=settings, function=function, **attributes)
     if not (isinstance(rule.state, str) or _takes_arguments(rule.state, 1, settings | {DATA: DATA})):
         raise InputError(
@@ -121,6 +121,11 @@ def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     if not (rule.draw is None or _takes_arguments(rule.draw, 4, settings)):
         raise InputError(f"{name}: draw takes a function (key, round, size, count) → indices")
     return rule
+
+
+def _get_name(name: str) -> str:
+    """Serve as the `build` of a rule, which has nothing to build."""
+    return name
 
 
 def find_rule(consensus: str | ConsensusRule) -> ConsensusRule:

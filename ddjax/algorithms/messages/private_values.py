@@ -96,7 +96,8 @@ class _Analysis:
         earlier = {x: (result, owners) for (result, x), owners in zip(loops, fed, strict=True) if owners}
         for equation in filter(lambda equation: equation.outvars, self._graph.equations):
             audience = self._graph.find_audience(equation.outvars[0])
-            operands: dict[Any, Any] = {x: self.reveal(x, audience) for x in equation.invars if not is_literal(x)}
+            variables: list[Any] = [x for x in equation.invars if not is_literal(x)]
+            operands = {x: self.reveal(x, audience) for x in variables}
             for x, owners in zip(equation.outvars, follow_equation(equation, operands), strict=True):
                 causes = [*operands]
                 if x in earlier:

@@ -81,7 +81,7 @@ class Trial:
         if name == "random_seed" or (name == "name" and equation.params["name"] == STAND_IN):
             return True
         result: Any = equation.outvars[0]
-        wraps_index = name == "lt" and np.array_equal(getattr(equation.invars[1], "val", None), 0)
+        wraps_index = name == "lt" and np.array_equal(getattr(equation.invars[1], "val", 1), 0)
         return not (result.aval.shape or wraps_index or self._owners.get(result)) and result.aval.dtype == bool
 
     def _count_bits(self) -> int:

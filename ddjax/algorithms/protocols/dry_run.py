@@ -160,7 +160,7 @@ class DryRun(ProtocolOperations):
         stand_ins["problem"] = problem._replace(**data)
         devices, phase = super()._run_training(population, **arguments | stand_ins)
         self._flow.mark("consulted", (devices, phase.collected))
-        results = self._flow.stand_in("local", phase._replace(gradients=None, steps=None))
+        results = self._flow.stand_in("local", phase._replace(gradients=None))
         self._flow.mark("unprotected", (results.loss, results.collected))
         gradients = phase.gradients and self._stand_in_groups(phase.gradients)
         steps = self._flow.stand_in(None, phase.steps)

@@ -439,7 +439,7 @@ def check_enough_examples(settings: Record) -> None:
         return
     count = len(load_device_dataset(settings).y_train)
     if count < settings.devices:
-        raise InputError(f"{count} private examples are too few for {settings.devices} devices; use fewer devices")
+        raise InputError(f"{count} training examples are too few for {settings.devices} devices; use fewer devices")
 
 
 def prepare_inputs(

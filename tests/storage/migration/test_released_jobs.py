@@ -13,6 +13,7 @@ from testlib.released_files import copied, unpacked
 
 import ddjax
 from ddjax.cli import report
+from ddjax.hashing.identity import identify
 from ddjax.mixing.compression import top_k
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched")]
@@ -57,12 +58,13 @@ def test_a_sweep_whose_owners_were_sorted_as_texts_does_not_grow(tmp_path):
         ddjax.sweep(**settings, seeds=2, output_dir=folder)
 
 
-def test_a_tuned_sweep_with_objects_is_complete(tmp_path):
+def test_a_tuned_sweep_with_objects_is_complete(tmp_path, monkeypatch):
     folder = copied(COMMIT, "sweeps/tuned", tmp_path)
     shutil.copytree(unpacked(COMMIT) / "sweeps/tuned-trials", "sweeps/tuned-trials")
     settings = SMALL | {"models": runpy.run_path("own_model.py", run_name="own_model")["Net"], "devices": 4}
     settings |= {"algorithm": "dsgd", "optimizer": optax.adam, "mixing": ddjax.choco(top_k(0.5), 0.5), "seeds": 2}
     settings |= {"learning_rate": [0.01, 0.1], "validation_examples": 20, "select": "accuracy_mean@validation"}
+    monkeypatch.setenv("DDJAX_UNCHANGED", identify(settings["mixing"]).digest)
     trained = []
     table = ddjax.sweep(**settings, output_dir=folder, callbacks=[trained.append])
     assert not trained
