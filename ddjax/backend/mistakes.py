@@ -174,8 +174,8 @@ def check_repeatable(first: Any, second: Any) -> None:
         raise InputError(
             f"{place or 'your code'}: this computes something else on a second call, as np.random or a Python counter "
             "does, but JAX compiles it once, so all rounds would get the same value; give the hook the parameter `key` "
-            "for jax.random, or `round`, or keep the value in the state that the hook init creates; a method has "
-            "net.key() and s.round"
+            "for jax.random, or `round`, or keep the value in the state that the hook init creates; a protocol, a rule "
+            "or a method has net.key() and s.round"
         )
 
 

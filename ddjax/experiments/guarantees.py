@@ -70,6 +70,6 @@ def list_unprotected(experiment: Experiment) -> list[str]:
     """List what the privacy guarantee does not cover."""
     entry = experiment.settings.entry
     public = ["the size of each local dataset", "the format of the data", "the reference set and the test set"]
-    if not entry.build.__module__.startswith("ddjax."):
+    if not (entry.build.__module__.startswith("ddjax.") or "protocol" in entry.traits):
         public.append(f"what {entry.name} reads from private examples outside its local steps")
     return [*public, f"all other files, such as results, checkpoints and {DATA_DIGESTS}"]

@@ -2,10 +2,10 @@
 
 import contextlib
 import os
-import tempfile
 from pathlib import Path
 
 import filelock
+import psutil
 
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
@@ -89,17 +89,19 @@ def _wait_for_lease(lock: filelock.SoftFileLease, name: str) -> bool:
     """Take a lease, unless its holder lives on this host, or renews it from another; return whether that worked."""
     with contextlib.suppress(filelock.Timeout):
         return bool(lock.acquire(timeout=0.5))
-    if (owner := lock.owner) and owner.hostname == _find_host_name():
+    if _is_open_on_this_host(lock):
         return False
     with contextlib.suppress(filelock.Timeout), waiting_for(f"waiting for the lock of {name} to expire"):
         return bool(lock.acquire(timeout=_LEASE_SECONDS + 3))
     return False
 
 
-def _find_host_name() -> str:
-    """Return this host's name as a lease records it, which tells containers with one name apart."""
-    with tempfile.TemporaryDirectory() as folder, filelock.SoftFileLease(Path(folder, _LOCK)) as lock:
-        return lock.owner.hostname if lock.owner else ""
+def _is_open_on_this_host(lock: filelock.SoftFileLease) -> bool:
+    """Return whether a process here has the lease's file open; a copy of its folder only names that process."""
+    with contextlib.suppress(psutil.Error, OSError):
+        files = psutil.Process(owner.pid).open_files() if (owner := lock.owner) else []
+        return any(os.path.samefile(file.path, lock.lock_file) for file in files if _LOCK in file.path)
+    return False
 
 
 def _new_folder(path: Path) -> Path:

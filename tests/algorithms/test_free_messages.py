@@ -85,6 +85,10 @@ MISTAKEN_STEPS = {
     "variance as a condition": lambda s, net, g: net.cond(g.var(0).sum() > 9, lambda: net.average(g), lambda: g),
     "sent only in a branch": lambda s, net, g: net.cond(net.coin(0.1), lambda: net.average(g), lambda: g) / g.std(0),
     "mean of unsent rows": lambda s, net, g: upload_some(net, g, lambda mask: g.mean(0)),
+    "masked in the wrong way": lambda s, net, g: upload_some(net, g, lambda mask: jnp.where(mask, 0, g).sum(0)),
+    "clusters from unsent rows": lambda s, net, g: (
+        net.average(g, mask=(side := g[:, 0] > g[:, 0].mean())) + net.average(g, mask=~side)
+    ),
     "unsent weights": lambda s, net, g: net.average(g, weights=net.loss(s.x)),
 }
 HONEST_STEPS = {
@@ -182,6 +186,17 @@ def mix_with_closure(net):
     net.distill(net.mix(mine, rule=lambda values, weights: mine[0].ravel()))
 
 
+def fill_gaps(net, mine, mask):
+    (received,), _ = net.gather(mine, mask)
+    net.distill(net.broadcast(jnp.where(mask[:, None, None], received, mine).mean(0)))
+
+
+def read_sent(net, mine):
+    is_sure = mine.max(2) > 0.5
+    net.gather(mine, is_sure)
+    net.distill(net.broadcast((mine * is_sure[..., None]).sum(0)))
+
+
 def mean_of(params):
     return jax.tree.map(lambda leaf: leaf.mean(0), params)
 
@@ -198,6 +213,7 @@ MISTAKEN_PROTOCOLS = {
     "loss closes over the mean": lambda s, net: net.distill(
         p := net.predict(), lambda f, z: optax.softmax_cross_entropy(f, z * p.mean((0, 1)))
     ),
+    "unsent rows fill the gaps": lambda s, net: fill_gaps(net, net.predict(), ROWS == 0),
     "global class counts": lambda s, net: imitate_own(net, count_classes(net) / count_classes(net).sum(0)),
     "examples by a private position": lambda s, net: imitate_own(net, net.problem.y[net.predict()[:, 0].argmax(1)]),
     "second model of the leader": lambda s, net: net.distill(jnp.roll(net.predict(second=True), s.round, 0)),
@@ -209,6 +225,7 @@ MISTAKEN_PROTOCOLS = {
 HONEST_PROTOCOLS = {
     "diagonal of agreements": lambda s, net: weigh_by_agreement(net),
     "weights from received norms": lambda s, net: net.average(p := net.devices[0].params, weights=norms(p)),
+    "server reads the sent rows": lambda s, net: read_sent(net, net.predict()),
     "own class counts": lambda s, net: imitate_own(net, count_classes(net)),
     "hard labels by an indexed update": lambda s, net: net.distill(
         net.average(jnp.zeros((N, 32, 10)).at[ROWS[:, None], np.arange(32), net.predict().argmax(2)].set(1))
@@ -238,6 +255,16 @@ def test_a_mistaken_protocol_is_refused(name):
 @pytest.mark.parametrize("name", HONEST_PROTOCOLS)
 def test_an_honest_protocol_is_accepted(name):
     assert check_protocol(HONEST_PROTOCOLS[name]).population.size == N
+
+
+def test_a_forgotten_broadcast_is_blamed_on_the_line_that_keeps_the_mean():
+    def step(state, net):
+        mean = net.upload(net.devices[0].params)
+        copies = ddjax.stacked.replicate_tree(mean, N)
+        net.devices = [net.devices[0]._replace(params=copies)]
+
+    with pytest.raises(ddjax.InputError, match=r"`copies = .*only the server knows"):
+        check_protocol(step)
 
 
 def test_an_aggregation_rule_may_not_close_over_private_values():

@@ -33,6 +33,18 @@ def test_fine_tuning_after_a_warmup_from_zero_changes_the_models():
     assert last["accuracy_personal_mean"] > last["accuracy_private_mean"]
 
 
+@pytest.mark.parametrize("algorithm", ["scaffnew", "lead", "quasi_global_momentum"])
+def test_formulas_that_divide_by_the_rate_take_a_warmup_from_zero(algorithm):
+    settings = {"algorithm": algorithm, "models": "linear", "devices": 4, "rounds": 20, "host_devices": 1}
+    first, *_, last = build(**settings, learning_rate_schedule=optax.warmup_constant_schedule(0, 0.05, 4)).run()
+    assert last.score.mean() > first.score.mean() + 0.1
+
+
+def test_a_method_refuses_the_rate_of_an_optimizer_that_skips_steps():
+    with pytest.raises(ddjax.InputError, match="need an update in every step"):
+        build(algorithm="extra", models="linear", devices=4, optimizer=optax.MultiSteps(optax.sgd(0.1), 2))
+
+
 def test_apply_if_finite_skips_a_bad_minibatch_until_it_gives_up():
     x = np.random.default_rng(0).normal(size=(200, 3)).astype(np.float32)
     y = np.arange(200) % 2

@@ -3,11 +3,14 @@
 import contextlib
 import errno
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+from unittest import mock
 
+import psutil
 import pytest
 
 import ddjax
@@ -54,7 +57,10 @@ def start(code, folder, host):
     with subprocess.Popen([sys.executable, "-c", code, str(folder), host], **pipes) as process:
         try:
             assert process.stdout.readline() == "held\n"
-            yield process
+            with contextlib.ExitStack() as stack:
+                if host != socket.gethostname():  # whose processes this host cannot see
+                    stack.enter_context(mock.patch.object(psutil.Process, "open_files", return_value=[]))
+                yield process
         finally:
             process.kill()
 
@@ -70,6 +76,14 @@ def test_a_living_process_keeps_its_folder_and_a_killed_one_loses_it(tmp_path, h
     assert lock.is_held
     lock.release()
     assert not [*tmp_path.iterdir()]
+
+
+def test_a_copy_of_a_folder_in_use_is_free(tmp_path):
+    with contextlib.ExitStack() as stack:
+        stack.callback(FolderLock(str(tmp_path / "run"), "").release)
+        copy = FolderLock(str(shutil.copytree(tmp_path / "run", tmp_path / "copy")), "")
+        stack.callback(copy.release)
+        assert copy.is_held
 
 
 def test_the_file_of_a_killed_run_of_an_earlier_release_does_not_block(tmp_path):

@@ -94,9 +94,9 @@ class Dataflow:
         self.mark("indices", problem.private_indices)
         self.mark("unprotected", (problem.x, problem.y, problem.private_indices, problem.private_test))
 
-    def mark_received(self, arrays: PyTree, mask: jax.Array | None) -> None:
+    def mark_received(self, arrays: PyTree, mask: jax.Array | None, first: int = 0) -> None:
         """Say that the server has received the rows of a `mask` exactly, and so knows this mask."""
-        self.mark("known", arrays, mask)
+        self.mark("known", arrays, mask, first)
         if mask is not None:
             self.mark("known", mask)
             self._add(mask, "selector", mask)
@@ -153,6 +153,7 @@ class Graph:
       originals: array → the array of which it is a copy.
       roles: role → its marks.
       comparisons: operator, operands and scope → the first equation with them.
+      private: the arrays that depend on a device's values, once `check_private_values` has found them.
     """
 
     traced: Any
@@ -163,6 +164,7 @@ class Graph:
     originals: dict[Var, Var] = dataclasses.field(default_factory=dict)
     roles: dict[str, list[Mark]] = dataclasses.field(default_factory=lambda: defaultdict(list))
     comparisons: dict[tuple, JaxprEqn] = dataclasses.field(default_factory=dict)
+    private: set[Var] = dataclasses.field(default_factory=set)
 
     def add_equation(self, equation: JaxprEqn, inputs: list[Any], scope: Scope, models: tuple[int, ...]) -> None:
         """Add the results of an equation."""
@@ -233,7 +235,18 @@ class Graph:
             suspects = self.find_dependents(self.find_arrays(role), self.find_public())
             for need in (*self.roles["needed"], *self.roles["consulted"]):
                 if need.array in suspects and self.lacks_broadcast(need, role):
-                    raise blame_equation(need.equation, text)
+                    raise blame_equation(self._find_handover(need, role, suspects), text)
+
+    def _find_handover(self, need: Mark, role: Role, suspects: set[Var]) -> JaxprEqn:
+        """Return the equation in which devices begin to compute on, or to keep, the server's array that they `need`."""
+        way = suspects & self.find_ancestors([need.array])
+        equations = [equation for equation in self.equations if way.intersection(equation.outvars)]
+        equations = [*filter(locate_equation, equations)]
+        for equation in (equation for equation in equations if self.private.intersection(equation.outvars)):
+            return equation
+        at_once = self.find_dependents(self.find_arrays(role), self.find_public(), later=False)
+        stored = [equation for equation in equations if at_once.intersection(equation.outvars)]
+        return stored[-1] if stored and need.array not in at_once else need.equation
 
     def check_masks(self) -> None:
         """Raise `InputError` if a mask spares the messages that would get lost."""

@@ -36,24 +36,39 @@ def check_private_values(graph: Graph, devices: int, operations: str) -> None:
         owners = analysis.reveal(mark.array, mark.audience)
         if owners and owners.is_secret:
             raise blame_equation(analysis.find_culprit(mark), to_server)
-    for x in _find_unmasked_uses(graph) & analysis.at_server.keys():
-        raise blame_equation(analysis.at_server[x], f"{to_server}, or leave out the rows outside its mask")
+    if culprit := _find_use_of_unsent(graph, analysis, devices):
+        raise blame_equation(culprit, to_server)
     graph.roles["uploaded"] += [Mark(x, Audience(), 0, equation) for x, equation in analysis.at_server.items()]
-    if undecided and (culprit := Trial(graph, analysis.owners, devices, undecided).find_leak()):
+    graph.private = {x for x, owners in analysis.owners.items() if owners}
+    if not undecided:
+        return
+    public = graph.find_public()
+    of_server = [x for x in graph.scopes if x in public] + [mark.array for mark in graph.roles["uploaded"]]
+    trial = Trial(graph, analysis.owners, devices, [mark.array for mark in undecided], of_server)
+    if culprit := trial.find_leak(undecided):
         raise blame_equation(culprit, to_device)
 
 
-def _find_unmasked_uses(graph: Graph) -> set[Var]:
-    """Return the arrays that depend on a message of which only some rows were sent, but not on its mask."""
+def _find_use_of_unsent(graph: Graph, analysis: "_Analysis", devices: int) -> JaxprEqn | None:
+    """Return the equation in which the server reads rows of an array that its mask has left out, or `None`."""
     masks = {mark.audience.mask: mark.array for mark in graph.roles["selector"]}
-    received = graph.list_with_originals("known")
+    received = [mark for mark in graph.list_with_originals("known") if analysis.owners.get(mark.array)]
     unmasked = {mark.array for mark in received if mark.audience.mask is None}
-    uses: set[Var] = set()
-    for mark in received:
-        if mark.audience.mask in masks:
-            informed = graph.find_dependents([masks[mark.audience.mask]])
-            uses |= graph.find_dependents([mark.array], unmasked | informed - {mark.array}, later=False)
-    return uses
+    partial = [mark for mark in received if mark.array not in unmasked]
+    dependents = graph.find_dependents([mark.array for mark in partial], unmasked, later=False)
+    for x in (x for x in analysis.at_server if x in dependents):
+        if not graph.find_dependents([x], later=False).isdisjoint(masks.values()):  # the mask precedes the message
+            return analysis.at_server[x]
+    uses = dict(analysis.at_server)
+    for mark in graph.roles["served"]:
+        uses.setdefault(mark.array, mark.equation)
+    if not (results := [x for x in uses if x in dependents]):
+        return None
+    messages = [(mark, masks[mark.audience.mask]) for mark in partial]
+    frozen = [mark.array for mark in received]
+    trial = Trial(graph, analysis.owners, devices, [*results, *masks.values()], frozen)
+    result = trial.find_use_of_unsent(messages, results)
+    return None if result is None else uses[result]
 
 
 class _Analysis:

@@ -2,9 +2,12 @@
 
 It evaluates that same trace with random constants for all messages, changes the private values of half of the devices,
 and looks whether anything changes for the other half. The halves follow the bits of the devices' numbers, so that any
-two devices are separated in some attempt.
+two devices are separated in some attempt. Likewise, it changes the rows that a mask has not sent.
 """
 
+import collections
+import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -27,40 +30,64 @@ _TOLERANCE = 1e-5  # relative to the largest entry of a row; on a GPU, the order
 Values = dict[Var, Any]
 
 
-class Trial:
-    """The trial of the `undecided` marks of a `graph`, given the `owners` that the trace has found."""
+@contextlib.contextmanager
+def _evaluate_at_once() -> Iterator[None]:
+    """Compute values even if the caller is tracing or debugging."""
+    with unstable.eval_context(), jax.disable_jit(False), jax.debug_nans(False):
+        yield
 
-    def __init__(self, graph: Graph, owners: Mapping[Var, Owners | None], devices: int, undecided: Sequence[Mark]):
+
+class Trial:
+    """Evaluations of the `watched` arrays of a `graph`, in which the `frozen` arrays are random constants.
+
+    `owners` is what the trace has found, and `devices` is their number.
+    """
+
+    def __init__(
+        self, graph: Graph, owners: Mapping[Var, Owners | None], devices: int, watched: list[Var], frozen: list[Var]
+    ):
         self._graph = graph
         self._owners = owners
         self._devices = devices
-        self._marks = undecided
         self._program = unstable.open_program(graph.traced)
         self._constants = dict(zip(self._program.constvars, unstable.list_constants(graph.traced), strict=True))
-        self._needed = graph.find_ancestors(mark.array for mark in undecided)
-        self._equations = [equation for equation in graph.equations if self._needed.intersection(equation.outvars)]
-        self._loops = [(result, x) for result, x in graph.list_loops() if x in self._needed]
+        needed = graph.find_ancestors(watched)
+        self._equations = [equation for equation in graph.equations if needed.intersection(equation.outvars)]
+        self._loops = [(result, x) for result, x in graph.list_loops() if x in needed]
         self._holders = {x: first + np.arange(count_rows(x)) for x, _, first, _ in graph.roles["local"]}
         self._holders |= {x: np.arange(count_rows(x)) % devices for x in graph.find_arrays("examples")}
         traced_constants = [x for x, value in self._constants.items() if unstable.is_tracer(value)]
         replaced = [equation.outvars[0] for equation in self._equations if self._is_replaced(equation)]
-        public = graph.find_public()
-        of_server = [x for x in graph.scopes if x in public] + [mark.array for mark in graph.roles["uploaded"]]
-        drawn = *self._program.invars, *traced_constants, *replaced, *of_server
-        self._drawn = [x for x in dict.fromkeys(drawn) if x in self._needed]
+        drawn = *self._program.invars, *traced_constants, *replaced, *frozen
+        self._drawn = [x for x in dict.fromkeys(drawn) if x in needed]
+        self._run = self._compile(watched)
 
-    def find_leak(self) -> JaxprEqn | None:
-        """Return the equation through which one device's values reach another; `None` if none do."""
-        with unstable.eval_context(), jax.disable_jit(False), jax.debug_nans(False):  # the caller may be tracing
-            run = self._compile([mark.array for mark in self._marks])
-            for attempt in range(max(_FEWEST_ATTEMPTS, self._count_bits())):
-                half = self._choose_half(attempt)
-                for changes in self._compare(run, attempt):
-                    for mark in self._marks:
-                        rows = half[mark.first :][: count_rows(mark.array)]
-                        by_half, by_rest = (changed.reshape(len(rows), -1).any(1) for changed in changes[mark.array])
-                        if (by_half & ~rows).any() or (by_rest & rows).any():
-                            return self._find_culprit(mark, attempt)
+    @_evaluate_at_once()
+    def find_leak(self, marks: Sequence[Mark]) -> JaxprEqn | None:
+        """Return the equation through which a device's values reach another's rows of the `marks`, or `None`."""
+        for attempt in range(max(_FEWEST_ATTEMPTS, self._count_bits())):
+            half = self._choose_half(attempt)
+            for changes, mark in itertools.product(self._compare(self._run, attempt), marks):
+                rows = half[mark.first :][: count_rows(mark.array)]
+                by_half, by_rest = (changed.reshape(len(rows), -1).any(1) for changed in changes[mark.array])
+                if (by_half & ~rows).any() or (by_rest & rows).any():
+                    return self._find_culprit(mark, attempt)
+        return None
+
+    @_evaluate_at_once()
+    def find_use_of_unsent(self, messages: Sequence[tuple[Mark, Var]], results: Sequence[Var]) -> Var | None:
+        """Return the first of the `results` that follows rows outside the masks of the `messages`, or `None`."""
+        for attempt in range(_FEWEST_ATTEMPTS):
+            generator = np.random.default_rng(attempt)
+            plain = {x: _draw(x, generator, attempt) for x in self._drawn}
+            before = self._run(plain, {})
+            is_sent: Values = collections.defaultdict(bool)
+            for mark, mask in messages:
+                is_sent[mark.array] |= _spread_mask(np.asarray(before[mask]), mark, self._devices)
+            changed = {x: np.where(is_sent[x], plain[x], _draw(x, generator, attempt)) for x in is_sent if x in plain}
+            after = self._run(plain | changed, {})
+            for x in (x for x in results if _mark_changes(before[x], after[x]).any()):
+                return x
         return None
 
     def _find_culprit(self, mark: Mark, attempt: int) -> JaxprEqn:
@@ -149,6 +176,19 @@ def _draw(x: Any, generator: np.random.Generator, attempt: int, scale: float = 1
     if jnp.issubdtype(dtype, jnp.integer):
         return np.asarray(generator.integers(1, 3 if shape else _LARGEST_COUNTER, shape), dtype)
     return np.asarray(attempt == 0) if attempt < 2 and not shape else np.asarray(generator.random(shape) < 0.5)
+
+
+def _spread_mask(mask: np.ndarray, message: Mark, devices: int) -> np.ndarray:
+    """Return which entries of a message its mask sends; all do if the message is a copy of another shape."""
+    array: Any = message.array
+    shape = array.aval.shape
+    if mask.ndim > 1 and mask.shape[-1] == 1:
+        mask = mask[..., 0]
+    if mask.shape[:1] == (devices,):
+        mask = mask[message.first :][: count_rows(array)]
+    with contextlib.suppress(ValueError):
+        return np.broadcast_to(mask.reshape(mask.shape + (1,) * (len(shape) - mask.ndim)), shape)
+    return np.ones(shape, bool)
 
 
 def _choose_rows(is_chosen: np.ndarray, chosen: np.ndarray, rest: np.ndarray) -> np.ndarray:

@@ -41,6 +41,11 @@ def _register(
     return decorate
 
 
+def _as_divisor(step_size: Any) -> Any:
+    """Let a dual variable stand still while a warm-up has the rate 0."""
+    return jnp.where(step_size == 0, jnp.inf, step_size)
+
+
 @_register("EXTRA", "mix prox", "c", fixed_graph=True)
 def extra(s: Any, net: Operations, step_size: float) -> dict:
     """EXTRA (Shi, Ling, Wu, Yin, SIAM Journal on Optimization 2015), with `(I + W)/2` as its second matrix.
@@ -60,7 +65,7 @@ def scaffnew(s: Any, net: Operations, step_size: float, coin_probability: float)
     """
     local = s.x - step_size * (net.grad(s.x) - s.h)
     x = net.cond(net.coin(coin_probability), lambda: net.average(local), lambda: local)
-    return {"x": x, "h": s.h + coin_probability / step_size * (x - local)}
+    return {"x": x, "h": s.h + coin_probability / _as_divisor(step_size) * (x - local)}
 
 
 @_register(
@@ -196,7 +201,7 @@ def lead(s: Any, net: Operations, step_size: float, choco_step_size: float, memo
     local = s.x - step_size * net.grad(s.x)
     change = net.compress(local - step_size * s.d - s.h)
     gap = net.mix(change) - change
-    d = s.d - choco_step_size / (2 * step_size) * (s.h_gap + gap)
+    d = s.d - choco_step_size / (2 * _as_divisor(step_size)) * (s.h_gap + gap)
     copies = {"h": s.h + memory_step_size * change, "h_gap": s.h_gap + memory_step_size * gap}
     return {"x": local - step_size * d, "d": d, **copies}
 

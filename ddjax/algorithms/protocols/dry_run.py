@@ -92,10 +92,11 @@ class DryRun(ProtocolOperations):
             flow.mark("sent", x if self._is_exact else None, mask)
             flow.mark("sent", mask)  # a device sees what it gets
             return result
-        flow.mark("needed", x, mask, first=self._find_rows(group).start or 0)
+        first = self._find_rows(group).start or 0
+        flow.mark("needed", x, mask, first)
         flow.mark("needed", None if mask is None else self._select_members(mask, None))
         if direction == "up":
-            flow.mark_received(x if self._is_exact else None, mask)
+            flow.mark_received(x if self._is_exact else None, mask, first)
         return result
 
     def _mix_by_rule(self, x: PyTree, mask: Any, rule: Any, name: str) -> PyTree:

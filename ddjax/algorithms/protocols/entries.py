@@ -1,8 +1,9 @@
 """The registry entry of a user's protocol."""
 
+import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -15,7 +16,13 @@ from ddjax.algorithms.protocols.operations import ProtocolOperations, cast_like
 from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.registry import MIXING, TRAINING, WITH_SERVER, AlgorithmEntry
 from ddjax.algorithms.weaknesses import warn_of_few_bits
-from ddjax.backend.mistakes import explain_mistakes, locate_function, restore_rank_promotion
+from ddjax.backend.mistakes import (
+    explain_mistakes,
+    find_users_frames,
+    locate_function,
+    quote_line,
+    restore_rank_promotion,
+)
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population
 from ddjax.learning.prediction import GroupModels, predict_groups
@@ -136,6 +143,18 @@ def _warn_of_few_bits(run: Any, bits: int) -> str:
     return "" if has_error_feedback else warn_of_few_bits(run, bits)
 
 
+@contextlib.contextmanager
+def _name_users_line() -> Iterator[None]:
+    """Begin the refusal of an operation with the line that has called it."""
+    try:
+        yield
+    except InputError as error:
+        if (frames := find_users_frames(error)) and ", line " not in str(error):
+            frame, line = frames[-1]
+            error.args = (f"{quote_line(frame.f_code.co_filename, line)}: {error}",)
+        raise
+
+
 def _build_algorithm(
     protocol: Protocol,
     population: Population,
@@ -177,7 +196,7 @@ def _build_algorithm(
     def step(state: State, net: ProtocolOperations) -> dict[str, Any]:
         rates = {name: parameters[name](state.round) for name in parameters.keys() & {"learning_rate"}}
         visible = Variables(state.variables | {"round": state.round, "devices": state.devices})
-        with explain_mistakes(*_ADVICE.items()), restore_rank_promotion(function):
+        with explain_mistakes(*_ADVICE.items()), _name_users_line(), restore_rank_promotion(function):
             changes = check_changes(function(visible, net, **parameters | rates), visible, state.variables, blame)
         if not isinstance(net.devices, tuple | list) or not all(isinstance(group, Device) for group in net.devices):
             raise blame(_NEW_PARAMETERS)

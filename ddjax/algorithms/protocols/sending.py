@@ -379,7 +379,7 @@ class MessageOperations:
             mask = mask[..., 0]
         lengths = [(size,), (1,)] if mask.ndim == 2 else [(size,)]
         if mask.dtype != bool or mask.shape[:1] not in lengths or mask.ndim > most_axes:
-            hint = "only net.gather and net.answer take a second axis"
+            hint = "only net.gather and net.answer take a second axis, and they take several arrays as one tuple"
             raise InputError(f"a mask must be Booleans [{size}], but got {mask.dtype} {[*mask.shape]}; {hint}")
         return mask
 

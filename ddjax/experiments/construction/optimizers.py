@@ -92,7 +92,8 @@ def check_state(
     Raises:
       InputError: the algorithm would break the optimizer's schedule, or its accumulation of gradients.
     """
-    if not _is_users(settings, "optimizer"):
+    reads_its_rate = "learning_rate" in settings.entry.taken and has_own_learning_rate(settings.optimizer)
+    if not (_is_users(settings, "optimizer") or reads_its_rate):
         return []
     state = population.shapes[0].optimizer
     notes = []

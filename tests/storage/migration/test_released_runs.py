@@ -172,7 +172,9 @@ def test_a_run_continues_like_its_twin_or_is_refused(tmp_path, monkeypatch, run)
         with pytest.raises(ddjax.InputError, match=r"parameter reference_bits, but this run needs ddjax's setting"):
             resume()
         return
-    confirm_objects(resume, monkeypatch, 2 if name == "objects" else int(name.endswith("_object")))
+    confirm_objects(
+        resume, monkeypatch, 2 if name == "objects" else int(name in ("mixer_object", "server_object", "tree_object"))
+    )
     resumed = resume().metrics
     twin = pd.read_csv(unpacked(commit) / f"undisturbed/{TWINS.get(name, name)}.csv")
     assert resumed[["round", "bytes_sent_total"]].equals(twin[["round", "bytes_sent_total"]])
