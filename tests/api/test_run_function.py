@@ -56,6 +56,7 @@ def test_what_would_have_no_effect_is_refused():
 def test_forward_mode_works_inside_jit_on_sparse_features_with_adam_and_8_bits():
     x = (np.random.default_rng(0).random((200, 12)) < 0.15) * (np.arange(12) < 11.0) * 1.0  # one feature never occurs
     settings = {"algorithm": "fedadam", "optimizer": "adam", "compressor": "uint8", "server_epsilon": 0.1, "rounds": 4}
+    settings["examples_per_device"] = 25  # the devices get no copies of reference examples
 
     def loss(rate):
         run = ddjax.make_run_function(**SMALL | settings, dataset=(x, x[:, :6].any(1) * 1), server_learning_rate=0.1)

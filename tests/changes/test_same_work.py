@@ -124,8 +124,8 @@ def test_an_included_file_may_gain_a_comment_unless_it_has_code_that_is_not_trac
     assert (tmp_path / "sweep/tested.csv").read_text("utf-8") == tested
     assert ddjax.load_run(tmp_path / "run", include=[str(file)]).predict(X).equals(predicted)
     assert resume(rounds=4).summary["rounds"] == 4
-    mixer = "import ddjax, ddjax.mixing as m; m.MIXERS.add(m.MixerEntry('mine', ddjax.weighted_average))"
-    for edited, culprit in ((source.replace("relu", "tanh"), "model net"), (source + mixer, "included file")):
+    graph = "import dataclasses as d; from ddjax.networks import TOPOLOGIES as t; t.add(d.replace(t['ring'], name='o'))"
+    for edited, culprit in ((source.replace("relu", "tanh"), "model net"), (source + graph, "included file")):
         file.write_text(edited, "utf-8")
         for call in (repeat, partial(resume, rounds=6)):
             with pytest.raises(ddjax.InputError, match=f"{culprit}.*DDJAX_UNCHANGED"):
