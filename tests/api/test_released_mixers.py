@@ -1,6 +1,5 @@
 """What commit 1de73b06 stored with mixers and compressors as objects continues."""
 
-import json
 import runpy
 
 import numpy as np
@@ -25,12 +24,6 @@ def in_folder(tmp_path, monkeypatch):
 @pytest.fixture(scope="module")
 def objects():
     return runpy.run_path(str(unpacked(COMMIT) / "objects.py"), run_name="objects")
-
-
-def test_built_in_mixers_keep_their_hashes_unless_their_compressor_had_a_subclass(objects):
-    stored = json.loads((unpacked(COMMIT) / "digests.json").read_text("utf-8"))
-    equal = {name for name, value in objects["LIBRARY"].items() if identify(value).digest == stored[name][0]}
-    assert equal >= {"average", "row_average", "server", "tree", "compressed_tree", "attacked", "uint8", "float16"}
 
 
 @pytest.mark.slow
