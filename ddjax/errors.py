@@ -34,7 +34,7 @@ class TrainingInterrupted(KeyboardInterrupt):
         self.result = result
 
     def __reduce__(self) -> tuple:
-        return type(self), (*self.args, self.result)
+        return type(self), (*self.args, self.result), vars(self)
 
 
 class DivergedError(FloatingPointError):
