@@ -1,4 +1,4 @@
-"""The record of the call that has built a component, by which stored runs recognize it.
+"""The signatures of functions, and the record of the call that has built a component, by which stored runs know it.
 
 A hash of the component itself would depend on how ddjax's functions name their variables.
 """
@@ -6,11 +6,14 @@ A hash of the component itself would depend on how ddjax's functions name their 
 import dataclasses
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import Callable, Mapping
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
-Arguments = ParamSpec("Arguments")
-Component = TypeVar("Component")
+
+def read_signature(function: Callable, *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature of a function, even if its annotations name classes that only a type checker imports."""
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)  # noqa: TID251
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,15 +28,15 @@ class Call:
     built: Any = dataclasses.field(default=None, compare=False, repr=False)
 
     @classmethod
-    def of(cls, function: Callable, /, *arguments: Any, **keywords: Any) -> "Call":
+    def of(cls, function: Callable, /, *arguments: Any, **keywords: Any) -> Call:
         """Describe a call, whether it gives its arguments by position or by name."""
-        signature = inspect.signature(function)
+        signature = read_signature(function)
         bound = signature.bind(*arguments, **keywords).arguments
         chosen = {name: x for name, x in bound.items() if not _is_default(x, signature.parameters[name].default)}
         return cls(function.__name__, chosen)
 
 
-def record_call(factory: Callable[Arguments, Component]) -> Callable[Arguments, Component]:
+def record_call[**Arguments, Component](factory: Callable[Arguments, Component]) -> Callable[Arguments, Component]:
     """Let a function note its call in the field `call` of the named tuple that it returns."""
 
     @functools.wraps(factory)

@@ -15,11 +15,12 @@ import pickle
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
+from typing import Any, NamedTuple, Self, cast
 
 import cloudpickle
 
 from ddjax.backend.pickles import load_code
+from ddjax.calls import read_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
 
 Parser = Callable[[str], Any]
@@ -220,7 +221,7 @@ class ConfiguredEntry(Entry):
     @functools.cached_property
     def declared(self) -> dict[str, Parameter]:
         """The `parameters` with their defaults. A copy of an entry keeps those that its function takes."""
-        arguments = inspect.signature(self.build, follow_wrapped=False).parameters if self.parameters else {}
+        arguments = read_signature(self.build, follow_wrapped=False).parameters if self.parameters else {}
         defaults = {name: None if item.default is item.empty else item.default for name, item in arguments.items()}
         defaults |= {name: item.default for name, item in self.parameters.items() if item.default is not _NO_DEFAULT}
         return {
@@ -249,9 +250,6 @@ def _unpickle_entry(kind: type[Entry], fields: bytes) -> Entry:
     return kind(**load_code(fields))
 
 
-E = TypeVar("E", bound=Entry)
-
-
 def note_definition(entry: Entry, function: Callable) -> None:
     """Let `follow_reload` find the successors of an entry that a decorator has made of a module's function."""
     namespace = getattr(inspect.unwrap(function), "__globals__", {})
@@ -262,7 +260,7 @@ def note_definition(entry: Entry, function: Callable) -> None:
     vars(entry)["_definition"] = namespace, function.__qualname__, spec
 
 
-def follow_reload(entry: E) -> E:
+def follow_reload[E: Entry](entry: E) -> E:
     """Return the entry that a reloaded module has defined in place of `entry`; usually, that is `entry` itself.
 
     IPython's `%autoreload` updates the functions that a notebook has imported, but no other objects.
@@ -274,7 +272,7 @@ def follow_reload(entry: E) -> E:
     return namespace[name] if is_reloaded and isinstance(namespace.get(name), type(entry)) else entry
 
 
-class Choice(NamedTuple, Generic[E]):
+class Choice[E: Entry](NamedTuple):
     """Component that a user chose, parsed from a specification such as `random_regular:4`.
 
     Attributes:
@@ -304,7 +302,7 @@ class NamedObject(NamedTuple):
         the code.
     """
 
-    registry: "Registry"
+    registry: Registry
     entry: Entry
     digest: str = ""
     identity: Any = None
@@ -327,7 +325,7 @@ class BoundSpec(str):
 
     objects: Mapping[str, NamedObject]
 
-    def __new__(cls, text: str, objects: Collection[NamedObject] = ()) -> "BoundSpec":
+    def __new__(cls, text: str, objects: Collection[NamedObject] = ()) -> BoundSpec:
         """Bind the names in `text` to `objects`."""
         spec = super().__new__(cls, text)
         spec.objects = {named.entry.name: named for named in objects if named.entry.name in text}
@@ -350,10 +348,10 @@ class BoundSpec(str):
 
     __hash__ = str.__hash__
 
-    def __copy__(self) -> "BoundSpec":
+    def __copy__(self) -> BoundSpec:
         return self
 
-    def __deepcopy__(self, memo: Any) -> "BoundSpec":
+    def __deepcopy__(self, memo: Any) -> BoundSpec:
         return self
 
     def __reduce__(self) -> tuple:
@@ -408,7 +406,7 @@ def bound_objects(*specs: Any) -> list[NamedObject]:
     return [named for spec in specs if isinstance(spec, BoundSpec) for named in spec.objects.values()]
 
 
-_registries: list["Registry"] = []
+_registries: list[Registry] = []
 _replaceable: list[Entry] = []
 
 
@@ -477,7 +475,7 @@ def _executing_module() -> tuple[str, Any]:
     return frame.f_globals.get("__name__", ""), frame.f_code
 
 
-class Registry(Generic[E]):
+class Registry[E: Entry]:
     """Registry that maps names to components of one kind, such as topologies.
 
     Args:

@@ -150,7 +150,7 @@ def unflatten_stacked(flat: jax.Array, x: PyTree) -> PyTree:
     stops = [sum(sizes[: i + 1]) for i in range(len(sizes) - 1)]
     parts = jnp.split(flat, stops, axis=-1)
     shapes = (leaf.shape[2 - flat.ndim :] for leaf in leaves)
-    return jax.tree.unflatten(structure, list(map(jnp.reshape, parts, shapes)))
+    return jax.tree.unflatten(structure, list(map(jnp.reshape, parts, shapes, strict=True)))
 
 
 def tree_shapes(tree: PyTree) -> PyTree:

@@ -332,7 +332,7 @@ class Mixer(NamedTuple):
     weights: str = "doubly"
     needs: Set[str] = frozenset()
     traits: Set[str] = frozenset()
-    among: Callable[[np.ndarray], "Mixer"] | None = None
+    among: Callable[[np.ndarray], Mixer] | None = None
     rule: Callable[[jax.Array, jax.Array], jax.Array] | None = None
     fewest: int = 1
     plain_mean: Annotated[Callable | None, DERIVED] = None

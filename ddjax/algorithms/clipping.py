@@ -22,7 +22,7 @@ from ddjax.stacked import (
 from ddjax.types import PyTree
 
 
-def clipped_average(clipping_norm: float, noise_multiplier: float | None = None) -> "ClippedAverage":
+def clipped_average(clipping_norm: float, noise_multiplier: float | None = None) -> ClippedAverage:
     """Make an `aggregate` hook that clips the norm of each update and averages the results (Sun et al. 2019).
 
     Updates are clipped to the norm `S`, given by `clipping_norm`. With a noise multiplier `z`, this is DP-FedAvg

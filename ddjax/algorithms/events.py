@@ -69,7 +69,7 @@ class Activity(NamedTuple):
 
     def record(
         self, jobs: Jobs, seconds: jax.Array, staleness: jax.Array, ended: Any = True, used: Any = True
-    ) -> "Activity":
+    ) -> Activity:
         """Record a round that lasted `seconds`.
 
         Only the `jobs` in the mask `ended` are recorded. The mask `used` marks the jobs whose results were used.

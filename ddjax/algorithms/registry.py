@@ -178,9 +178,7 @@ class AlgorithmEntry(ConfiguredEntry):
     prefers: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
     formulas: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
     reference_flops: Callable[[Any, Any, Any], tuple[Any, Any]] | None = dataclasses.field(default=None, kw_only=True)
-    specialize: Callable[["AlgorithmEntry", Any], "AlgorithmEntry"] | None = dataclasses.field(
-        default=None, kw_only=True
-    )
+    specialize: Callable[[AlgorithmEntry, Any], AlgorithmEntry] | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -217,7 +215,7 @@ class AlgorithmEntry(ConfiguredEntry):
         """Whether the devices average all their parameters, so that their models approach a consensus."""
         return self.offers == "parameters" and not self.traits & {"personal", "pooled"}
 
-    def named(self, name: str, **fixed: Any) -> "AlgorithmEntry":
+    def named(self, name: str, **fixed: Any) -> AlgorithmEntry:
         """Return a copy of this registry entry with the name `name`, in which the settings in `fixed` are preset."""
         return dataclasses.replace(self, name=name, fixed=fixed, title="", recommended={}, warnings=())
 

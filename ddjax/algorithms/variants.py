@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from ddjax.backend.eager import is_eager
 from ddjax.backend.mistakes import is_users_file, locate_function
 from ddjax.backend.precision import with_full_precision
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
 from ddjax.text.phrases import format_count
@@ -192,7 +193,7 @@ class Hooks(NamedTuple):
             return ()
         if self.key is not None:
             offered |= {"key": jax.random.fold_in(self.key, Variant._fields.index(name)), "round": self.round}
-        signature = inspect.signature(hook)
+        signature = read_signature(hook)
         further = [
             parameter.name
             for number, parameter in enumerate(signature.parameters.values())

@@ -16,6 +16,7 @@ from ddjax.api.sweep_callbacks import SweepCallbacks
 from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
+from ddjax.calls import read_signature
 from ddjax.errors import InputError, TrainingInterrupted, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
 from ddjax.experiments.runner import Callback, MetricsLogger
@@ -193,7 +194,7 @@ def sweep(
     callbacks: Sequence[Callback | type[Callback] | Callable[[dict[str, Any]], Any]] = (),
     verbose: bool = True,
     **settings: Unpack[SweepKeywords],
-) -> "pd.DataFrame":
+) -> pd.DataFrame:
     """Train with every combination of the listed values of the settings, as the command `ddjax sweep` does.
 
     The keywords are those of `train`, but a list gives several values to try. An inner list counts as one value, and
@@ -286,7 +287,7 @@ def report(
     target_accuracy: float | Sequence[float] = (),
     where: Mapping[str, Any] | str | None = None,
     spread: str = "",
-) -> "Report":
+) -> Report:
     """Compare runs over their seeds, in tables and figures that are ready for a paper.
 
     Args:
@@ -328,7 +329,7 @@ def report(
 
 def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:
     """Add the settings to the signature and the docstring of `function`, so that `help()` and notebooks show them."""
-    signature = inspect.signature(function)
+    signature = read_signature(function)
     kind, lines, section = inspect.Parameter.KEYWORD_ONLY, [], ""
     parameters = [inspect.Parameter(field.flag, kind, default=field.default) for field in settings.values()]
     declared = [parameter for parameter in signature.parameters.values() if parameter.kind is kind]

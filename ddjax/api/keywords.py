@@ -6,20 +6,15 @@ Every keyword accepts `None`, which stands for its default. A keyword that takes
 
 from collections.abc import Sequence
 from os import PathLike
-from typing import Any, Generic, TypeAlias, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 Text = str | PathLike[str]
-Formula: TypeAlias = str  # in the number of devices, as in "12800/N"
-# Each stands for one value in `train`, and for one or several values in `sweep`.
-Integers = TypeVar("Integers")
-Numbers = TypeVar("Numbers")
-Texts = TypeVar("Texts")
-Switches = TypeVar("Switches")
-_Value = TypeVar("_Value")
-_Axis: TypeAlias = _Value | Sequence[_Value | None] | None
+type Formula = str  # in the number of devices, as in "12800/N"
+type _Axis[Value] = Value | Sequence[Value | None] | None
 
 
-class _Keywords(TypedDict, Generic[Integers, Numbers, Texts, Switches], total=False):
+# Each parameter stands for one value in `train`, and for one or several values in `sweep`.
+class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     flagfile: Text | None
     algorithm: Any
     rounds: Integers

@@ -1,7 +1,6 @@
 """The decorators `ddjax.method`, `ddjax.consensus_rule` and `ddjax.protocol`."""
 
 import dataclasses
-import inspect
 import math
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +10,7 @@ from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
 from ddjax.algorithms.consensus.rule import STEP_SIZE, make_rule
 from ddjax.algorithms.methods.entries import make_method_entry
 from ddjax.algorithms.protocols.entries import Protocol, make_protocol_entry
-from ddjax.calls import Call
+from ddjax.calls import Call, read_signature
 from ddjax.errors import InputError
 from ddjax.registry import ConfiguredEntry, Parameter, note_definition, record_registrations
 from ddjax.settings.fields import Field, Role, builtin_fields
@@ -241,7 +240,7 @@ def consensus_rule(
 
 def _read_defaults(entry: ConfiguredEntry, function: Callable) -> dict[str, Any]:
     """Return setting → default, or `None` if there is none, for the parameters after `s` and `net`."""
-    parameters = [*inspect.signature(function).parameters.values()][2:]
+    parameters = [*read_signature(function).parameters.values()][2:]
     return {entry.settings[item.name]: None if item.default is item.empty else item.default for item in parameters}
 
 

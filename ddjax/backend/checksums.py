@@ -55,7 +55,7 @@ def find_damage(
         records = {name: (int(record["size"]), record["sha256"]) for name, record in content.items()}
     except FileNotFoundError:
         return ""
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return f"{CHECKSUMS} cannot be read"
     names = records.keys() if names is None else names
     if sizes is None:
@@ -65,7 +65,7 @@ def find_damage(
         try:
             if damage := _find_file_damage(folder / name, sizes[name], size, checksum if name in names else ""):
                 return f"{name} {damage}"
-        except (KeyError, FileNotFoundError):
+        except KeyError, FileNotFoundError:
             if not name.startswith(optional):
                 return f"{name} is missing"
     return ""
@@ -92,7 +92,7 @@ def list_recorded_files(folder: Path) -> list[str]:
     """List the names of the files for which a folder has checksums."""
     try:
         return [*json.loads((folder / CHECKSUMS).read_text("utf-8"))]
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
 
 

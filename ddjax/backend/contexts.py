@@ -3,13 +3,10 @@
 import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 @contextlib.contextmanager
-def set_temporarily(variable: ContextVar[T], value: T) -> Iterator[None]:
+def set_temporarily[T](variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give a context variable this value inside the `with` block, and its previous value afterwards."""
     token = variable.set(value)
     try:

@@ -7,14 +7,13 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
 
 from ddjax.backend.contexts import set_temporarily
 
-T = TypeVar("T")
 _ENTRIES = 256  # results that are kept at most, because they also hold objects whose size is unknown
 
 
@@ -44,7 +43,7 @@ class Memo:
     def __contains__(self, key: Hashable) -> bool:
         return key in self._entries
 
-    def recall(self, key: Hashable, compute: Callable[[], T]) -> T:
+    def recall[T](self, key: Hashable, compute: Callable[[], T]) -> T:
         """Return the result that is stored under `key`, or else compute and store it."""
         with self._lock:
             if key in self._entries:
@@ -93,7 +92,7 @@ class _Handover:
     results: dict[Hashable, Any] = dataclasses.field(default_factory=dict)
     is_ahead: bool = False
 
-    def recall(self, key: Hashable, compute: Callable[[], T]) -> T:
+    def recall[T](self, key: Hashable, compute: Callable[[], T]) -> T:
         value = self.results.pop(key) if key in self.results else compute()
         if self.is_ahead:
             self.results[key] = value
@@ -125,7 +124,7 @@ def count_constants(name: str, size: int) -> None:
         memo.count_constants(name, size)
 
 
-def compute_once(key: Hashable, compute: Callable[[], T]) -> T:
+def compute_once[T](key: Hashable, compute: Callable[[], T]) -> T:
     """Return `compute()`, which the caller must not modify; `key` must hold everything on which it depends."""
     memo = _MEMO.get() or _HANDOVER.get()
     return memo.recall((key, jax.enable_x64.value), compute) if memo else compute()
@@ -136,7 +135,7 @@ def hand_over_results() -> contextlib.AbstractContextManager[None]:
     return set_temporarily(_HANDOVER, _Handover())
 
 
-def compute_ahead(key: Hashable, compute: Callable[[], T]) -> T:
+def compute_ahead[T](key: Hashable, compute: Callable[[], T]) -> T:
     """Do what `compute_once` does, and keep what `compute` loads until the run needs it, or `end_handover`."""
     handover = _HANDOVER.get() or _Handover()
     handover.is_ahead = True

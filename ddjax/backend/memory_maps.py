@@ -20,7 +20,7 @@ def count_spare_maps() -> float:
         with _MAPS.open("rb") as file:  # in small blocks, because a large buffer would need a map itself
             blocks = iter(lambda: file.read(_BLOCK), b"")
             return int(_LIMIT.read_text("utf-8")) - sum(block.count(b"\n") for block in blocks)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return math.inf
 
 

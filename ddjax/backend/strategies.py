@@ -15,7 +15,6 @@ from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple
 
 import jax
-import jaxlib
 
 from ddjax.backend.accelerators import plannable_memory
 from ddjax.backend.contexts import set_temporarily
@@ -267,29 +266,14 @@ def one_shot_compiler_options(platform: str, level: int = 1) -> dict[str, str]:
     return drop_unsupported_options(options)
 
 
-def quick_compiler_options(platform: str, operations: int) -> dict[str, Any]:
-    """Return options that halve the compilation time on a CPU, given the number of primitive operations in a round.
-
-    They select XLA's older code generation, which JAX 0.11 no longer has. It rounds differently, so the rounds of a
-    single run do not use it, and it slows down long programs, such as those of ResNets.
-    """
-    if platform != "cpu" or operations > _LONG_PROGRAM or not jaxlib.__version__.startswith("0.10."):
-        return {}
-    older = {"xla_cpu_use_fusion_emitters": False, "xla_cpu_parallel_codegen_split_count": 1}
-    return one_shot_compiler_options(platform) | drop_unsupported_options(older)
-
-
 def evaluation_compiler_options(platform: str, operations: int) -> dict[str, Any]:
     """Return compiler options for an evaluation, given the number of primitive operations in a round.
 
     An evaluation already adds its numbers in blocks, so a CPU need not compile each sum as a tree of several kernels.
     """
-    flat = (
-        {"xla_disable_hlo_passes": "tree_reduction_rewriter"}
-        if platform == "cpu" and operations <= _LONG_PROGRAM
-        else {}
-    )
-    return quick_compiler_options(platform, operations) | drop_unsupported_options(flat)
+    if platform != "cpu" or operations > _LONG_PROGRAM:
+        return {}
+    return drop_unsupported_options({"xla_disable_hlo_passes": "tree_reduction_rewriter"})
 
 
 def matmul_precision(platform: str, precision: str) -> str:

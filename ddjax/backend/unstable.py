@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 else:
     Jaxpr = JaxprEqn = Var = Any
 
-TESTED_VERSIONS = ("0.10.1", "0.10.2", "0.12.1")
+TESTED_VERSIONS = ("0.12.2",)
 
 
 def flax_import_error(error: Exception) -> ImportError:
@@ -43,7 +43,7 @@ class Interface:
         """Return the object, or `None` if the installed JAX lacks it."""
         try:
             return pkgutil.resolve_name(self.path)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return None
 
     def load(self) -> Any:
@@ -95,32 +95,29 @@ def is_literal(operand: Any) -> bool:
 
 
 def is_program(value: Any) -> bool:
-    """Return whether a value is a jaxpr, with or without constants."""
+    """Return whether a value is a jaxpr."""
     return hasattr(value, "eqns")
 
 
 def open_program(traced: Any) -> Jaxpr:
-    """Return the plain jaxpr of a result of `jax.make_jaxpr` or `jax.jit(f).trace`; older JAX wraps that jaxpr."""
-    program = traced if is_program(traced) else traced.jaxpr
-    return getattr(program, "jaxpr", program)
+    """Return the jaxpr of a result of `jax.make_jaxpr` or `jax.jit(f).trace`."""
+    return traced if is_program(traced) else traced.jaxpr
 
 
 def list_constants(traced: Any) -> list[Any]:
     """Return the arrays that a result of `jax.make_jaxpr` or `jax.jit(f).trace` closes over."""
-    program = traced if is_program(traced) else traced.jaxpr
-    return list(program.consts)
+    return list(open_program(traced).consts)
 
 
 def list_inner_programs(params: Mapping[str, Any]) -> list[Jaxpr]:
     """Return the jaxprs among the parameters of an equation, such as the body of a loop."""
     values = [value for param in params.values() for value in (param if isinstance(param, tuple | list) else [param])]
-    return [open_program(value) for value in values if is_program(value)]
+    return [value for value in values if is_program(value)]
 
 
 def count_scan_constants(equation: JaxprEqn) -> int:
     """Return how many of the first operands of a `scan` are the same in all iterations."""
-    params = equation.params
-    return params["num_consts"] if "num_consts" in params else len(params["ft_in"].unpack()[0])
+    return len(equation.params["ft_in"].unpack()[0])
 
 
 def evaluate_equation(program: Any, equation: JaxprEqn, values: Mapping[Any, Any]) -> list[Any]:
@@ -138,11 +135,7 @@ def walk_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
             yield from walk_equations(inner)
 
 
-def map_equations(function: Callable[[JaxprEqn], JaxprEqn], program: Any) -> Any:
+def map_equations(function: Callable[[JaxprEqn], JaxprEqn], program: Jaxpr) -> Jaxpr:
     """Return a jaxpr with `function` applied to each equation, or `program` itself if none changes."""
-    plain = open_program(program)
-    equations = [function(equation) for equation in plain.eqns]
-    if equations == plain.eqns:
-        return program
-    changed = plain.replace(eqns=equations)
-    return changed if plain is program else program.replace(jaxpr=changed)
+    equations = [function(equation) for equation in program.eqns]
+    return program if equations == program.eqns else program.replace(eqns=equations)

@@ -23,7 +23,7 @@ def check_stored_data(settings: Record, digest: str, since: str) -> None:
     """Read a run's data again, and raise `InputError` if they lack the stored `digest`; they may also be gone."""
     try:
         present = current_input_digest(settings).partition(",")[0]
-    except (OSError, InputError):
+    except OSError, InputError:
         return
     confirmation = present.removeprefix("data ")
     if present != digest.partition(",")[0] and not is_confirmed(confirmation):

@@ -8,7 +8,6 @@ traced or hashed, raise `_FORMAT`.
 import contextlib
 import dataclasses
 import functools
-import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -22,6 +21,7 @@ from ddjax.backend.eager import abstract_key, mute_debugging
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.strategies import tracing_for
+from ddjax.calls import read_signature
 from ddjax.changes.round_traces import IN_ROUND, RoundTracer
 from ddjax.data import DATASETS
 from ddjax.errors import warn_user
@@ -337,7 +337,7 @@ class CodeTracer:
         spec = getattr(self.settings, use.setting)
         trees = dict(self.groups[0].customization.trees)
         choice = OPTIMIZERS.parse(spec)
-        takes_decay = self.settings.weight_decay and "weight_decay" in inspect.signature(choice.entry.build).parameters
+        takes_decay = self.settings.weight_decay and "weight_decay" in read_signature(choice.entry.build).parameters
         options = {"weight_decay": _STAND_IN} if takes_decay else {}
 
         def trace(architecture: Architecture) -> Fingerprint:

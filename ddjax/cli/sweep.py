@@ -74,7 +74,7 @@ class _Console(Reporter):
         width, height = shutil.get_terminal_size(fallback=(120, 40))
         try:
             lines = _format_main_table(folder, width)
-        except (InputError, FileNotFoundError):  # no run has finished, or the runs share no score
+        except InputError, FileNotFoundError:  # no run has finished, or the runs share no score
             return
         except Exception as error:  # the results are stored, so the sweep has succeeded
             self.warn(f"the table of results could not be made ({type(error).__name__}: {error})")

@@ -49,7 +49,7 @@ class Examples(NamedTuple):
     source: Mapping[str, Any] = {}
     notes: tuple[str, ...] = ()
 
-    def select(self, rows: Any) -> "Examples":
+    def select(self, rows: Any) -> Examples:
         """Return the examples that `rows` selects; `rows` is an array of row numbers or a slice."""
         y, owner = (None if array is None else array[rows] for array in (self.y, self.owner))
         return self._replace(x=self.x[rows], y=y, owner=owner, files=())

@@ -159,7 +159,7 @@ def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
         return read_dataset(spec, options)
     except InputError:
         raise
-    except (TypeError, ValueError):  # the types are checked only now, because an option that is ignored may have any
+    except TypeError, ValueError:  # the types are checked only now, because an option that is ignored may have any
         for name, value in attributes.items():
             if type(ReadOptions._field_defaults[name]) is int and not isinstance(value, numbers.Integral):
                 raise InputError(f"{name} must be an integer, got {value!r}") from None

@@ -96,7 +96,7 @@ class ReferenceSet:
             record["bits"] = self.bits
         return record
 
-    def round(self, bits: int) -> "ReferenceSet":
+    def round(self, bits: int) -> ReferenceSet:
         """Round the inputs to the nearest of `2 ** bits` levels.
 
         Images share evenly spaced levels. Each column of a table, and each channel of signals, has its own levels,

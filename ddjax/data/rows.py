@@ -91,7 +91,7 @@ class LazyRows:
         self.ndim = sample.ndim
         self.dtype = sample.dtype
 
-    def with_all_rows(self) -> "LazyRows":
+    def with_all_rows(self) -> LazyRows:
         """Return all rows of the dataset in their own order, with the same preprocessing."""
         return LazyRows(self._x, np.arange(len(self._x)), self._ready)
 

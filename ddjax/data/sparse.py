@@ -69,6 +69,6 @@ def resolve_sparse(parts: Sequence[Examples], sparse_above: int) -> list[Example
 def _number_rows(matrix: Any) -> np.ndarray:
     """Give each row the number of the first row that equals it, so that duplicates are still recognized."""
     first: dict[tuple[bytes, bytes], int] = {}
-    spans = map(slice, matrix.indptr[:-1].tolist(), matrix.indptr[1:].tolist())
+    spans = map(slice, matrix.indptr[:-1].tolist(), matrix.indptr[1:].tolist(), strict=True)
     contents = ((matrix.indices[span].tobytes(), matrix.data[span].tobytes()) for span in spans)
     return np.array([first.setdefault(content, number) for number, content in enumerate(contents)])

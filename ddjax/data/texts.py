@@ -45,7 +45,7 @@ class Texts(NamedTuple):
     distinct: list[str]
     codes: np.ndarray
 
-    def merge(self, replacements: Sequence[str]) -> "Texts":
+    def merge(self, replacements: Sequence[str]) -> Texts:
         """Replace each distinct text; texts that become equal get one code."""
         places = {text: place for place, text in enumerate(dict.fromkeys(replacements))}
         if len(places) == len(replacements):
@@ -79,7 +79,7 @@ class Numbers(NamedTuple):
     decimal: str = ""
 
     @classmethod
-    def from_values(cls, values: np.ndarray, decimal: str = "") -> "Numbers":
+    def from_values(cls, values: np.ndarray, decimal: str = "") -> Numbers:
         """Describe numbers `[M]` in which NaN is a missing value."""
         nothing = np.zeros(len(values), bool)
         return cls(values, np.isnan(values), nothing, nothing, decimal)
@@ -89,7 +89,7 @@ class Numbers(NamedTuple):
         """Whether more than half of the texts that are not missing are numbers or look like numbers."""
         return bool(2 * np.count_nonzero(self.strange & ~self.like) < np.count_nonzero(~self.missing))
 
-    def take(self, rows: np.ndarray) -> "Numbers":
+    def take(self, rows: np.ndarray) -> Numbers:
         """Select these rows, which may repeat."""
         return Numbers(self.values[rows], self.missing[rows], self.strange[rows], self.like[rows], self.decimal)
 

@@ -308,7 +308,7 @@ class Run:
             )
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
             self.notify("on_end")
-        except (Exception, KeyboardInterrupt):
+        except Exception, KeyboardInterrupt:
             self.notify("on_interrupt")
             raise
         run.finished = True

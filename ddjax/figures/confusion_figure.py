@@ -26,7 +26,7 @@ def render_confusion_matrix(path: Path, extension: str) -> bytes:
         shares = table["share"].to_numpy().reshape(len(names), len(names))
     except FileNotFoundError:
         raise InputError(f"{str(path)!r} is missing; a run writes it with --metrics=confusion") from None
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         raise InputError(f"{str(path)!r} is damaged: it has no rows of class, decision and share") from None
     side = min(4 + 0.5 * len(names), 10)
     labels = [shorten_label(name) for name in names]

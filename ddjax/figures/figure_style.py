@@ -18,7 +18,7 @@ from typing import Any
 
 try:
     import matplotlib
-except (ValueError, OSError):  # MPLBACKEND names a module that is not installed, or a matplotlibrc cannot be read
+except ValueError, OSError:  # MPLBACKEND names a module that is not installed, or a matplotlibrc cannot be read
     for _name in [_name for _name in sys.modules if _name.split(".")[0] == "matplotlib"]:
         del sys.modules[_name]  # partially imported
     _backend = os.environ.pop("MPLBACKEND", None)

@@ -96,7 +96,7 @@ def read_devices(path: Path) -> tuple[str, pd.DataFrame]:
         table["model"] = table["model"].where(table[metric].notna(), UNSCORED)
     except FileNotFoundError:
         raise InputError(f"{str(path)!r} is missing; earlier versions of ddjax did not write this file") from None
-    except (OSError, ValueError, KeyError, StopIteration):
+    except OSError, ValueError, KeyError, StopIteration:
         raise InputError(f"{str(path)!r} is damaged: it has no rows of round, device, model and score") from None
     return metric, table
 
@@ -124,7 +124,7 @@ def read_run(folder: Path, flags: dict[str, Any]) -> NetworkRecord:
             traffic = traffic.replace({"sender": {"server": len(models)}, "receiver": {"server": len(models)}})
             traffic = traffic.groupby(["sender", "receiver"], as_index=False)["bytes"].sum()
             links = Links(traffic[["sender", "receiver"]].to_numpy().astype(int), traffic["bytes"].to_numpy())
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             raise InputError(f"{str(path)!r} is damaged") from None
     ended = (folder / "summary.json").exists()
     return NetworkRecord(flags, metric, rounds, scores.loc[rounds].to_numpy(), models, links, ended)

@@ -35,7 +35,7 @@ def render_partition(path: Path, title: str, extension: str) -> bytes:
         counts[np.searchsorted(shown, labels[rows]), devices[rows]] = examples[rows]
     except FileNotFoundError:
         raise InputError(f"{str(path)!r} is missing; runs of earlier versions do not have it") from None
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         raise InputError(f"{str(path)!r} is damaged: it has no rows of device, class and examples") from None
     if len(shown) < len(names):
         kind = f"the {len(shown)} most frequent of {len(names):,} classes"

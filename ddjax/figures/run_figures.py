@@ -74,7 +74,7 @@ def _read_curve(folder: Path, clock: str, include: Sequence[str] = ()) -> tuple[
             rows = list(csv.DictReader(file))
         columns = {name: np.array([float(row[name] or "nan") for row in rows]) for name in rows[0]}
         columns["megabytes"] = _megabytes_per_device(columns, int(config["flags"]["devices"]))
-    except (OSError, ValueError, KeyError, TypeError, IndexError):
+    except OSError, ValueError, KeyError, TypeError, IndexError:
         raise InputError(f"{str(folder)!r} holds no run (no readable metrics.csv)") from None
     if clock:
         columns |= recompute_simulated_costs(folder, columns, clock, include)

@@ -20,7 +20,7 @@ def render_timeline(table: Path, title: str, extension: str) -> bytes:
     """
     try:
         jobs = pd.read_csv(table)[["device", "start", *_STAGES, "used"]].astype(float)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         raise InputError(
             f"{str(table)!r} is missing or damaged; only asynchronous runs and runs with a deadline have it"
         ) from None

@@ -8,6 +8,7 @@ its bytecode, because a class from a notebook has no source file, and by all tha
 Stored runs are compared with these hashes, so a change to the traversal needs a migration.
 """
 
+import annotationlib
 import collections
 import contextlib
 import copyreg
@@ -65,7 +66,7 @@ class Identity:
     opaque: str = ""
 
     @classmethod
-    def from_digest(cls, digest: str) -> "Identity":
+    def from_digest(cls, digest: str) -> Identity:
         """Make the identity of a file or of arrays, which have no parts."""
         return cls(digest, {}, (), {})
 
@@ -123,7 +124,7 @@ class _Walk:
         """Hash a value that belongs to the part with this name."""
         try:
             self._visit_value(value, part)
-        except (RecursionError, MemoryError):
+        except RecursionError, MemoryError:
             raise
         except Exception:  # of any type, from any library
             self.opaque = self.opaque or type(value).__name__
@@ -414,7 +415,7 @@ def list_arguments(function: types.FunctionType) -> dict[str, Any]:
 def _read_tuple_fields(value: Any) -> dict[str, Any]:
     """Return the fields of a named tuple, except for those that are marked as `DERIVED`."""
     fields = dict(zip(value._fields, value, strict=True)) | getattr(value, "__dict__", {})
-    annotations = getattr(type(value), "__annotations__", {})
+    annotations = annotationlib.get_annotations(type(value), format=annotationlib.Format.FORWARDREF)
     return {name: item for name, item in fields.items() if DERIVED not in get_args(annotations.get(name))}
 
 

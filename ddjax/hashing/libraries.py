@@ -55,7 +55,7 @@ def find_version(package: str) -> str:
         return __version__
     try:
         distribution = importlib.metadata.distribution(package)
-    except (importlib.metadata.PackageNotFoundError, ValueError):  # it is installed under another name
+    except importlib.metadata.PackageNotFoundError, ValueError:  # it is installed under another name
         return str(getattr(sys.modules.get(package), "__version__", "unknown"))
     if not distribution.read_text("direct_url.json"):
         return distribution.version
@@ -107,7 +107,7 @@ def walk_code(code: types.CodeType) -> Iterator[types.CodeType]:
 def _list_module_code(name: str) -> list[types.CodeType]:
     try:
         return [*walk_code(_list_members(name)["__spec__"].loader.get_code(name))]
-    except (KeyError, AttributeError, ImportError, OSError):
+    except KeyError, AttributeError, ImportError, OSError:
         return []
 
 

@@ -21,7 +21,7 @@ class OutputShapes(NamedTuple):
     large: PyTree
 
     @classmethod
-    def trace(cls, model: Callable[[PyTree, Any], PyTree], params: PyTree, x: Any) -> "OutputShapes":
+    def trace(cls, model: Callable[[PyTree, Any], PyTree], params: PyTree, x: Any) -> OutputShapes:
         """Trace `model(params, inputs)` for inputs like `x` `[M, …]`."""
         batches = (jax.ShapeDtypeStruct((size, *x.shape[1:]), x.dtype) for size in (TRACED_BATCH, LARGER_BATCH))
         return cls(*(jax.eval_shape(model, params, batch) for batch in batches))
@@ -78,9 +78,9 @@ def _pools_batch(single: Jaxpr, double: Jaxpr) -> bool:
     if [step.primitive for step in single.eqns] != [step.primitive for step in double.eqns]:
         return True
     for small, large in zip(single.eqns, double.eqns, strict=True):
-        reads_batch = any(map(doubles, small.invars, large.invars))
-        if reads_batch and not all(map(doubles, small.outvars, large.outvars)):
+        reads_batch = any(map(doubles, small.invars, large.invars, strict=False))
+        if reads_batch and not all(map(doubles, small.outvars, large.outvars, strict=False)):
             return True
-        if any(map(_pools_batch, list_inner_programs(small.params), list_inner_programs(large.params))):
+        if any(map(_pools_batch, list_inner_programs(small.params), list_inner_programs(large.params), strict=False)):
             return True
     return False

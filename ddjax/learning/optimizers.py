@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.registry import Entry, Registry
 
@@ -28,7 +29,7 @@ OPTIMIZERS.add(Entry("nesterov", lambda learning_rate: optax.sgd(learning_rate, 
 for _name, _factory in vars(optax).items():
     if not inspect.isfunction(_factory) or _name.startswith(("_", "scale_by")) or _name in _UNUSABLE:
         continue
-    if next(iter(inspect.signature(_factory).parameters), None) == "learning_rate":
+    if next(iter(read_signature(_factory).parameters), None) == "learning_rate":
         OPTIMIZERS.add(Entry(_name, _factory))
 
 
@@ -74,7 +75,7 @@ def build_optimizer(name: str, learning_rate: optax.Schedule, weight_decay: Any 
         return choice.build(learning_rate)
     if choice.entry.build is optax.adafactor:
         raise InputError("weight_decay does not work with adafactor, where Optax does not scale it by learning_rate")
-    if "weight_decay" in inspect.signature(choice.entry.build).parameters:
+    if "weight_decay" in read_signature(choice.entry.build).parameters:
         return choice.build(learning_rate, weight_decay=weight_decay)
     return optax.chain(optax.add_decayed_weights(weight_decay), choice.build(learning_rate))
 
@@ -99,17 +100,17 @@ def build_server_optimizer(name: str, learning_rate: Any, momentum: Any, epsilon
         return optax.chain(_scale_by_adagrad(epsilon), optax.scale(-learning_rate))
     if (scale := {optax.adam: optax.scale_by_adam, optax.yogi: optax.scale_by_yogi}.get(choice.entry.build)) is None:
         bound = getattr(choice.entry.build, "keywords", {})  # by a user's `functools.partial`
-        parameters = inspect.signature(choice.entry.build).parameters.keys() - bound.keys()
+        parameters = read_signature(choice.entry.build).parameters.keys() - bound.keys()
         return choice.build(learning_rate, **{name: options[name] for name in options.keys() & parameters})
     options["eps"] = lambda count: epsilon / jnp.sqrt(1 - 0.999 ** (count + 1.0))
-    options = {name: options[name] for name in options.keys() & inspect.signature(scale).parameters}
+    options = {name: options[name] for name in options.keys() & read_signature(scale).parameters}
     return optax.chain(optax.inject_hyperparams(scale)(**options), optax.scale(-learning_rate))
 
 
 def takes_epsilon(name: str) -> bool:
     """Return whether `build_server_optimizer` passes `epsilon` to an optimizer; true for an unknown name."""
     name = name.partition(":")[0]
-    return name not in OPTIMIZERS or "eps" in inspect.signature(OPTIMIZERS[name].build).parameters
+    return name not in OPTIMIZERS or "eps" in read_signature(OPTIMIZERS[name].build).parameters
 
 
 def _scale_by_adagrad(epsilon: Any) -> optax.GradientTransformation:
@@ -154,7 +155,7 @@ def probe_steps(optimizer: optax.GradientTransformation, gradients: Sequence[Any
 
 def default_weight_decay(name: str) -> float:
     """Return the weight decay that an optimizer has by default."""
-    parameter = inspect.signature(OPTIMIZERS.parse(name).entry.build).parameters.get("weight_decay")
+    parameter = read_signature(OPTIMIZERS.parse(name).entry.build).parameters.get("weight_decay")
     return (parameter and parameter.default) or 0.0
 
 
@@ -181,15 +182,6 @@ def count_accumulated_updates(optimizer: Any) -> Any:
         return node._replace(inner_opt_state=count_accumulated_updates(inner))
 
     return jax.tree.map(recount, optimizer, is_leaf=lambda node: isinstance(node, optax.MultiStepsState))
-
-
-def skips_infinite_steps(optimizer: Any) -> bool:
-    """Return whether the state of an optimizer has that of `optax.apply_if_finite`."""
-
-    def is_guard(node: Any) -> bool:
-        return isinstance(node, optax.ApplyIfFiniteState)
-
-    return any(map(is_guard, jax.tree.leaves(optimizer, is_leaf=is_guard)))
 
 
 def is_schedule_state(node: Any) -> bool:

@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import functools
-import inspect
 import itertools
 import math
 import operator
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 from jax.ad_checkpoint import checkpoint_name
 
 from ddjax.backend.eager import abstract_key, call_on_values_first
@@ -20,11 +20,12 @@ from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
 from ddjax.backend.sharding import mesh_platform, replicate_stacked, shard_count
 from ddjax.backend.strategies import limit_training_chunk
+from ddjax.calls import read_signature
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
 from ddjax.learning.group import Group
-from ddjax.learning.optimizers import set_schedule_count, skips_infinite_steps
+from ddjax.learning.optimizers import find_states, set_schedule_count
 from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.private_steps import mark_private_steps
 from ddjax.learning.tasks import check_targets, infer_task
@@ -584,7 +585,7 @@ class _DeviceTrainer(NamedTuple):
                 _with_indices(info.activations, indices), jnp.ones(len(x)) if weight is None else weight
             )
         summands = info.loss, info.distillation_loss, collected
-        if skips_infinite_steps(device.optimizer):
+        if find_states(device.optimizer, optax.ApplyIfFiniteState):
             gradient_sum, summands = _drop_skipped_step(device, (gradient_sum, summands), carry.gradient_sum)
         return _StepCarry(device, gradient_sum, info.soft_decisions, carried), summands
 
@@ -633,7 +634,7 @@ def _with_indices(seen: Activations, indices: Any) -> Activations:
 def _compute_term(loss: Callable, arrays: PyTree, indices: Any, seen: Activations) -> jax.Array:
     """Call the function of a `LossTerm`, and refuse a result that would silently broadcast against the loss."""
     try:
-        inspect.signature(loss).bind(seen, arrays)
+        read_signature(loss).bind(seen, arrays)
     except TypeError:
         raise InputError(f"{locate_function(loss)}: a loss term must take the two arguments (batch, arrays)") from None
     values = call_on_values_first(loss, _with_indices(seen, indices), arrays)

@@ -74,7 +74,7 @@ class LinearMaps(NamedTuple):
         """Return the outputs `[N, b, K]` for the inputs `x` `[b, …]`."""
         return jnp.einsum("nkd,bd->nbk", self.slopes, x.reshape(len(x), -1)) + self.offsets
 
-    def fit_change(self, x: jax.Array, change: jax.Array) -> "LinearMaps":
+    def fit_change(self, x: jax.Array, change: jax.Array) -> LinearMaps:
         """Add the ridge regression of `change` `[N, b, K]` on `x` `[b, …]`, with the kernel of `whitening_matrix`."""
         flat = x.reshape(len(x), -1)
         centered = flat - flat.mean(0)

@@ -3,7 +3,6 @@
 Both give `options` for `Population.train`.
 """
 
-import inspect
 from functools import partial
 from typing import Any
 
@@ -11,6 +10,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import unstable
+from ddjax.calls import read_signature
 from ddjax.learning.losses import squared_error
 from ddjax.learning.objective import DeviceObjective
 from ddjax.learning.population import Population
@@ -126,7 +126,7 @@ def takes_target_weights(population: Population) -> bool:
     """Return whether all learners take the keyword `target_weights`, which a user's learner may lack."""
     try:
         for group in population.groups:
-            inspect.signature(group.learner.gradient).bind_partial(target_weights=None)
+            read_signature(group.learner.gradient).bind_partial(target_weights=None)
     except TypeError:
         return False
     return True

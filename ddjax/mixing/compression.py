@@ -52,7 +52,7 @@ class Compressor(NamedTuple):
     shrinks: bool = False
     variance: Callable[[int], float] | None = None
     contracts: Callable[[int], bool] = lambda size: True
-    unchecked: "Compressor | None" = None
+    unchecked: Compressor | None = None
     call: Annotated[Any, DERIVED] = None
 
 

@@ -112,7 +112,7 @@ def _select_rank(keys: jax.Array, rank: jax.Array) -> jax.Array:
 def _add_rows(function: Callable[..., jax.Array], *arrays: jax.Array) -> jax.Array:
     """Compute `function(*arrays).sum(0)` from elementwise sums, which XLA vectorizes far better on a CPU."""
     parts = [jnp.split(array, _FAN_IN) for array in arrays]
-    sums = functools.reduce(jnp.add, map(function, *parts))
+    sums = functools.reduce(jnp.add, map(function, *parts, strict=True))
     sums = jax.lax.optimization_barrier(sums)  # one loop over all rows would not be vectorized
     if len(sums) <= 2 * _FAN_IN:
         return functools.reduce(jnp.add, sums)

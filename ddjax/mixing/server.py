@@ -1,7 +1,6 @@
 """Averaging at a server."""
 
 import dataclasses
-import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -9,7 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
-from ddjax.calls import record_call
+from ddjax.calls import read_signature, record_call
 from ddjax.mixing.base import compress_with_error_feedback, compressed_bytes
 from ddjax.mixing.byzantine import Attack, apply_attack
 from ddjax.mixing.compression import Compressor
@@ -163,7 +162,7 @@ def hear_updates(heard: Callable[..., PyTree], *arguments: Any, starts: PyTree) 
     `starts` holds the parameters from which the devices started their training. It is passed to `heard` only if that
     function has a parameter named `starts`.
     """
-    return heard(*arguments, **{"starts": starts} if "starts" in inspect.signature(heard).parameters else {})
+    return heard(*arguments, **{"starts": starts} if "starts" in read_signature(heard).parameters else {})
 
 
 MIXERS.add(

@@ -158,7 +158,7 @@ def _convolve_groups(x: jax.Array, kernel: jax.Array, across: _Window, down: _Wi
     if c == 1:  # each channel has its own kernel, so the matrix multiplications would have a single row
         x = jnp.repeat(_pad_axis(_pad_axis(x, 1, down.low, down.high), 2, across.low, across.high), o // groups, axis=3)
         parts = [column for row in _window_slices(x, down) for column in _window_slices(row, across)]
-        return functools.reduce(jnp.add, map(jnp.multiply, parts, kernel.reshape(kh * kw, o)))
+        return functools.reduce(jnp.add, map(jnp.multiply, parts, kernel.reshape(kh * kw, o), strict=True))
     x = x.reshape(*x.shape[:3], groups, c)
     kernel = kernel.reshape(kh * kw * c, groups, o // groups)
     y = jax.vmap(lambda x, kernel: allow_forward_mode(_convolve)(x, kernel, (across, down), ()), (3, 1), 3)(x, kernel)

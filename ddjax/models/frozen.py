@@ -3,7 +3,6 @@
 import fnmatch
 import functools
 import hashlib
-import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -12,6 +11,7 @@ import numpy as np
 from flax import nnx
 
 from ddjax.backend.memo import count_constants
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.hashing.fingerprints import Fingerprint, fingerprint_arrays
 from ddjax.types import PyTree
@@ -112,5 +112,5 @@ def as_predicate(selection: Any) -> Predicate:
 
 def _takes_two_arguments(function: Callable) -> bool:
     """Return whether a function needs two arguments, as an NNX filter does."""
-    parameters = inspect.signature(function).parameters.values()
+    parameters = read_signature(function).parameters.values()
     return sum(parameter.default is parameter.empty for parameter in parameters) == 2

@@ -53,13 +53,13 @@ def _report_load_errors(name: str) -> Iterator[None]:
         raise InputError(f"model {name!r} cannot be loaded: {reason}") from error
 
 
-def load_pretrained(name: str) -> "Pretrained":
+def load_pretrained(name: str) -> Pretrained:
     """Load a pretrained model, once per process, from the location and version that `find_origin` gives."""
     return _load_once(name, find_origin(name))
 
 
 @functools.cache
-def _load_once(name: str, origin: Origin) -> "Pretrained":
+def _load_once(name: str, origin: Origin) -> Pretrained:
     return Pretrained(name)
 
 

@@ -42,7 +42,7 @@ class NetworkEntry(ModelEntry):
         return f"NetworkEntry({self.name!r})"
 
     @property
-    def source(self) -> "Source":
+    def source(self) -> Source:
         """The `Source` that constructs the model."""
         return cast(functools.partial, self.build).args[0]
 

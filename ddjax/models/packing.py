@@ -47,7 +47,7 @@ class Packing(NamedTuple):
     fields: tuple[PackedArray, ...]
 
     @classmethod
-    def from_examples(cls, examples: np.ndarray) -> "Packing":
+    def from_examples(cls, examples: np.ndarray) -> Packing:
         """Return the layout for an array `[M, …]`, or for the records `[M]` of a NumPy structured array."""
         fields = []
         for path, array in _list_arrays(examples):
@@ -56,7 +56,7 @@ class Packing(NamedTuple):
         return cls(tuple(fields))
 
     @classmethod
-    def from_json(cls, records: Sequence[Mapping[str, Any]]) -> "Packing":
+    def from_json(cls, records: Sequence[Mapping[str, Any]]) -> Packing:
         """Invert `to_json`."""
         return cls(tuple(PackedArray(tuple(item["path"]), tuple(item["shape"]), item["dtype"]) for item in records))
 

@@ -9,6 +9,8 @@ from typing import Any
 
 from flax import linen, nnx
 
+from ddjax.calls import read_signature
+
 # Names of the constructor arguments that ddjax fills in.
 CLASSES = ("num_classes", "n_classes")
 WIDTHS = ("num_channels", "n_channels")  # the channels of the inputs in some models, and a width in others
@@ -30,7 +32,7 @@ def is_pair(model: Any) -> bool:
     if any(isinstance(part, type) or find_library(part) for part in model):
         return False
     with contextlib.suppress(ValueError):  # a built-in function has no signature
-        parameters = inspect.signature(model[1]).parameters
+        parameters = read_signature(model[1]).parameters
         return len(parameters) > 1 and any(required_arguments(parameters))
     return False
 
@@ -79,7 +81,7 @@ def signature_parameters(source: Any) -> dict[str, inspect.Parameter]:
     if isinstance(kind, type):
         bound = functools.partial(source)
         source = functools.partial(kind.__init__, None, *bound.args, **bound.keywords)  # type: ignore[misc]
-    return dict(inspect.signature(source).parameters)
+    return dict(read_signature(source).parameters)
 
 
 def required_arguments(parameters: Mapping[str, inspect.Parameter]) -> Iterator[str]:

@@ -49,7 +49,7 @@ class FeatureView(NamedTuple):
     bounds: tuple[int, ...] = ()
 
     @classmethod
-    def from_numbers(cls, numbers: Sequence[int]) -> "FeatureView":
+    def from_numbers(cls, numbers: Sequence[int]) -> FeatureView:
         """Undo `to_numbers`."""
         number, views, *bounds = numbers
         return cls(number, views, tuple(bounds))

@@ -161,7 +161,7 @@ def as_network(network: Any) -> Network:
     if not isinstance(network, Network):
         try:
             stack = jnp.asarray(network, float)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise InputError(
                 "a network must be a networks.Network, such as build_topology(…).network, or a mixing matrix; got a "
                 f"{type(network).__name__}"

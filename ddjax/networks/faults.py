@@ -20,7 +20,7 @@ class FaultyRound(NetworkRound):
 
     _reached: jax.Array
 
-    def __new__(cls, sent: MixingMatrix, received: MixingMatrix, reached: jax.Array) -> "FaultyRound":
+    def __new__(cls, sent: MixingMatrix, received: MixingMatrix, reached: jax.Array) -> FaultyRound:
         """Make a round in which a server reaches only the devices that `reached` `[N]` marks."""
         network_round = super().__new__(cls, sent, received)
         network_round._reached = reached

@@ -158,12 +158,12 @@ class Links(MixingMatrix):
     def _sums(self, weights: jax.Array) -> jax.Array:
         return jax.ops.segment_sum(weights, self.receivers, self.devices, indices_are_sorted=True)
 
-    def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "Links":
+    def weighted(self, diagonal: jax.Array, weights: jax.Array) -> Links:
         """Return a matrix with the given `diagonal` and link `weights`, with each row divided by its sum."""
         total = diagonal + self._sums(weights)
         return dataclasses.replace(self, own=diagonal / total, weights=weights / total[self.receivers])
 
-    def thinned(self, mask: jax.Array, by_sender: bool = False) -> "Links":
+    def thinned(self, mask: jax.Array, by_sender: bool = False) -> Links:
         """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool), 0, self.weights)
         sums = jax.ops.segment_sum(lost_weights, self.senders, self.devices) if by_sender else self._sums(lost_weights)
@@ -192,7 +192,7 @@ class Links(MixingMatrix):
             start += len(slots)
         return groups
 
-    def take(self, turn: jax.Array) -> "Links":
+    def take(self, turn: jax.Array) -> Links:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
         diagonal = jnp.asarray(self.own)
         weights = jnp.asarray(self.weights)

@@ -84,12 +84,12 @@ class Dense(MixingMatrix):
         """Return a Boolean mask `[N]` of the devices `n` that have a link to the device `targets[n]`."""
         return (self.links() * self.pushes(targets)).sum(0) > 0
 
-    def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "Dense":
+    def weighted(self, diagonal: jax.Array, weights: jax.Array) -> Dense:
         """Return a matrix with the given `diagonal` and link `weights`, with each row divided by its sum."""
         rows = weights + jnp.diag(diagonal)
         return Dense(rows / rows.sum(1, keepdims=True))
 
-    def thinned(self, mask: jax.Array, by_sender: bool = False) -> "Dense":
+    def thinned(self, mask: jax.Array, by_sender: bool = False) -> Dense:
         """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool) | jnp.eye(self.devices, dtype=bool), 0, self.weights)
         return Dense(self.weights - lost_weights + jnp.diag(lost_weights.sum(0 if by_sender else 1)))
@@ -98,7 +98,7 @@ class Dense(MixingMatrix):
         """Return the mixing matrix as an array `[N, N]`."""
         return self.weights
 
-    def take(self, turn: jax.Array) -> "Dense":
+    def take(self, turn: jax.Array) -> Dense:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
         return Dense(self.weights[turn])
 
@@ -130,6 +130,6 @@ class IndexedDense(Dense):
         strategy = strategies.choose_mixing_strategy(platform, self.devices, senders.shape[1] - 1, x[0].size, 1, False)
         return super().multiply(x) if strategy == "dense" else sum_inboxes(x, senders, weights)
 
-    def thinned(self, *arguments: Any, **keywords: Any) -> "IndexedDense":
+    def thinned(self, *arguments: Any, **keywords: Any) -> IndexedDense:
         """Remove links, as `Dense.thinned` does."""
         return dataclasses.replace(self, weights=super().thinned(*arguments, **keywords).weights)

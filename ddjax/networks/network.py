@@ -28,8 +28,8 @@ class NetworkRound(NamedTuple):
       received: mixing matrix of the links on which messages arrive; the same object as `sent` if none can be lost.
     """
 
-    sent: "MixingMatrix"
-    received: "MixingMatrix"
+    sent: MixingMatrix
+    received: MixingMatrix
 
     @property
     def reached(self) -> jax.Array | None:
@@ -166,11 +166,11 @@ class MixingMatrix(Network):
         """Return a Boolean mask `[N]` of the devices `n` that have a link to the device `targets[n]`."""
 
     @abc.abstractmethod
-    def weighted(self, diagonal: jax.Array, weights: jax.Array) -> "MixingMatrix":
+    def weighted(self, diagonal: jax.Array, weights: jax.Array) -> MixingMatrix:
         """Return a matrix with the given `diagonal` `[N]` and per-link `weights`, with each row divided by its sum."""
 
     @abc.abstractmethod
-    def thinned(self, mask: jax.Array, by_sender: bool = False) -> "MixingMatrix":
+    def thinned(self, mask: jax.Array, by_sender: bool = False) -> MixingMatrix:
         """Return the matrix without the links for which the per-link `mask` is 0.
 
         The weight of each removed link is added to the receiver's own weight, so rows still sum to 1. With `by_sender`,
@@ -209,7 +209,7 @@ class MixingMatrix(Network):
         return mixed
 
     @abc.abstractmethod
-    def take(self, turn: jax.Array) -> "MixingMatrix":
+    def take(self, turn: jax.Array) -> MixingMatrix:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
 
     def product(self, x: PyTree) -> PyTree:

@@ -226,7 +226,7 @@ def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
     return _store_matrices([matrix], request)._replace(name="ring")
 
 
-def build_graph(spec: str, devices: int, seed: int = 0) -> "nx.Graph":
+def build_graph(spec: str, devices: int, seed: int = 0) -> nx.Graph:
     """Build the graph that `spec` names on nodes `0 … devices − 1`, without self-loops.
 
     A random graph is the one that `build_topology` uses. If none of its draws is connected, the first is returned.
@@ -262,7 +262,7 @@ def _topology_from_specs(specs: Sequence[str], request: Request) -> Topology:
     return topology_from_graphs(members, request, source if are_files and len(specs) == 1 else "")
 
 
-def topology_from_graphs(members: Sequence["nx.Graph"], request: Request, source: str = "") -> Topology:
+def topology_from_graphs(members: Sequence[nx.Graph], request: Request, source: str = "") -> Topology:
     """Make a topology from one graph, or from several graphs that are used in turn.
 
     `source` is as in `check_connected`.
@@ -330,7 +330,7 @@ def _drawn_weights(request: Request) -> str:
     return "metropolis_hastings"
 
 
-def _relabeled_topology(base: "nx.Graph", request: Request) -> Topology:
+def _relabeled_topology(base: nx.Graph, request: Request) -> Topology:
     weights = _drawn_weights(request)
     matrix = mixing_matrix(base, weights)
     senders = None
@@ -380,9 +380,8 @@ def fresh_random_regular(request: Request, degree: int) -> Topology:
 
 def fresh_erdos_renyi(request: Request, probability: float) -> Topology:
     """Sample a new Erdős-Rényi graph in each round; each link exists with the given `probability`."""
-    check_links(
-        request.devices * (request.devices - 1), MOST_DENSE_LINKS // 4
-    )  # each round draws a number for every pair
+    # Each round draws a number for every pair.
+    check_links(request.devices * (request.devices - 1), MOST_DENSE_LINKS // 4)
     weights = _drawn_weights(request)
     network = ErdosRenyi(np.float64(probability), request.devices)
     return Topology("", weights, network, network.sample_matrices(request.seed))
@@ -406,7 +405,7 @@ def from_file(request: Request, path: str) -> Topology:
 def _register_graph(name: str, *arguments: Argument, kind: type[TopologyEntry] = GeneratorEntry, **fields: Any) -> None:
     """Register the function `graphs.<name>` as the topology `name`, in an entry of this `kind`."""
 
-    def build(devices: int, seed: int, *values: Any) -> "nx.Graph":
+    def build(devices: int, seed: int, *values: Any) -> nx.Graph:
         from ddjax.networks import graphs  # loads NetworkX, which is slow
 
         return getattr(graphs, name)(devices, seed, *values)

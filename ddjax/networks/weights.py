@@ -38,7 +38,7 @@ Weights = Callable[[Adjacency], scipy.sparse.csr_array]
 MIXING_WEIGHTS: Registry[Entry] = Registry("mixing weights")
 
 
-def default_weights(graph: "nx.Graph", stochastic: str = "doubly") -> str:
+def default_weights(graph: nx.Graph, stochastic: str = "doubly") -> str:
     """Return the name of the default rule for computing the mixing weights of a graph.
 
     The default is `metropolis_hastings` on an undirected graph and `uniform` on a directed graph. However, a directed
@@ -55,12 +55,12 @@ def default_weights(graph: "nx.Graph", stochastic: str = "doubly") -> str:
     return "column_uniform" if stochastic == "column" else "row_uniform"
 
 
-def has_one_way_links(graph: "nx.Graph") -> bool:
+def has_one_way_links(graph: nx.Graph) -> bool:
     """Return whether a graph is directed and lacks the reverse of a link."""
     return graph.is_directed() and not all(graph.has_edge(j, i) for i, j in graph.edges())
 
 
-def mixing_matrix(graph: "nx.Graph", weights: str = "") -> scipy.sparse.csr_array:
+def mixing_matrix(graph: nx.Graph, weights: str = "") -> scipy.sparse.csr_array:
     """Compute the mixing matrix of a graph, as a sparse float64 array `[N, N]`.
 
     Args:
@@ -83,7 +83,7 @@ def mixing_matrix(graph: "nx.Graph", weights: str = "") -> scipy.sparse.csr_arra
     return choice.build(Adjacency(matrix, matrix.sum(1), matrix.sum(0), has_one_way_links(graph)))
 
 
-def adjacency_matrix(graph: "nx.Graph") -> scipy.sparse.csr_array:
+def adjacency_matrix(graph: nx.Graph) -> scipy.sparse.csr_array:
     """Return `A` `[N, N]` for a graph on the nodes `0 … N − 1`; `A[n, m] = 1` where `n` receives from `m`."""
     import networkx as nx  # slow to import
 

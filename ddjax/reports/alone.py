@@ -119,7 +119,7 @@ def _read_example_scores(path: Path, metric: str) -> pd.DataFrame | None:
         return pd.read_csv(path, dtype={"device": int, metric: float}, usecols=["device", metric])
     except FileNotFoundError:
         return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise InputError(f"{str(path)!r} is damaged: it has no rows of device and {metric}") from None
 
 

@@ -68,7 +68,7 @@ def find_settings(sources: Sequence[Source]) -> tuple[list[str], list[str]]:
     for name in unknown:
         try:
             read_numbers(rows[[name]])
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             tags.append(name)
     numeric = [name for name in unknown if name not in tags]
     has_tables = any(source.is_table for source in sources)  # a folder has recorded all its settings

@@ -287,7 +287,9 @@ def _add_looks(results: ResultTable, curves: Curves, hue: str = "", style: str =
     if colors_rules and hue == "algorithm":
         algorithms = first_runs.loc[first_runs["consensus"] != "", hue].unique()
         levels[hue] = [*levels.get(hue, ()), *(join_rule(name, rule) for name in algorithms for rule in rules)]
-        first_runs = first_runs.assign(algorithm=[*map(join_rule, first_runs[hue], first_runs["consensus"])])
+        first_runs = first_runs.assign(
+            algorithm=[*map(join_rule, first_runs[hue], first_runs["consensus"], strict=True)]
+        )
         styles = [name for name in styles if name != "consensus"]
     variables = first_runs[[*dict.fromkeys([hue, *styles])]].to_dict("records")
     looks = assign_looks(variables, hue, styles, levels, has_lines=not curves.categories)

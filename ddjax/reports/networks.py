@@ -113,7 +113,7 @@ def _find_links(folder: Path, flags: dict[str, Any], devices: int) -> Links:
     """Find the links over which a run sent messages: the graph's edges, the links to a server, or no links."""
     try:
         directions = json.loads((folder / "summary.json").read_text("utf-8")).get("message_bytes", {})
-    except (OSError, ValueError, AttributeError):
+    except OSError, ValueError, AttributeError:
         raise InputError(f"{str(folder / 'summary.json')!r} cannot be read") from None
     no_ends = np.empty((0, 2), int)
     if {"up", "down"} & set(directions):
@@ -128,7 +128,7 @@ def _find_links(folder: Path, flags: dict[str, Any], devices: int) -> Links:
             union = reduce(operator.add, map(abs, matrices)).tocoo()
             linked = union.row != union.col
             ends = np.stack([union.col[linked], union.row[linked]], 1)
-        except (InputError, KeyError, ValueError):  # for example, an edge file is gone
+        except InputError, KeyError, ValueError:  # for example, an edge file is gone
             ends = no_ends
     else:
         ends = no_ends

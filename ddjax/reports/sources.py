@@ -169,7 +169,7 @@ def _has_current_tables(folder: Path) -> bool:
         timings = pd.read_csv(find_newest(folder / "timings.csv"), usecols=["cell"], **options)
     except FileNotFoundError:
         return False
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True
     diverged = {*results.loc[results["status"] == "diverged", "cell"]}
     listed = {*failures.loc[failures["status"] == "failed", "cell"]}

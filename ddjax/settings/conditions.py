@@ -24,7 +24,7 @@ def is_in_force(name: str, value: Any) -> bool:
     neutral = _FIELDS[name].neutral
     try:
         number = float(text.split(":")[1] if name == "byzantine" else text)
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return text not in ("", "none", neutral)
     return number != (neutral or 0)
 

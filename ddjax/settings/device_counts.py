@@ -90,7 +90,7 @@ def _compute(text: str, devices: int) -> float:
         raise InputError(
             "a formula has only N, numbers, + - * / // **, sqrt, log, min and max, as in 0.01*sqrt(N)"
         ) from None
-    except (ArithmeticError, ValueError, TypeError):
+    except ArithmeticError, ValueError, TypeError:
         value = math.nan
     if not math.isfinite(value):
         raise InputError("the formula gives no finite number")

@@ -107,7 +107,7 @@ def _include_file(text: str) -> _Included:
     try:
         path = Path(text).expanduser().resolve()
         is_file = path.is_file()
-    except (OSError, RuntimeError, ValueError):
+    except OSError, RuntimeError, ValueError:
         is_file = False
     if not is_file:
         raise InputError(f"include {text!r}: there is no such file" + _add_lookup_folder(text))
@@ -232,7 +232,7 @@ def _find_local_imports(path: Path) -> list[Path]:
         module = todo.pop()
         try:
             tree = ast.parse(module.read_bytes())
-        except (SyntaxError, ValueError):  # a module that is imported later, if at all
+        except SyntaxError, ValueError:  # a module that is imported later, if at all
             continue
         for folder, name in _imported_names(tree, path.parent, module):
             first, *parts = name.split(".")

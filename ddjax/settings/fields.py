@@ -188,7 +188,7 @@ class Field:
             if self.kind is bool:
                 return {"true": True, "1": True, "false": False, "0": False}[text.lower()]
             return self.cast(text)
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             names = {int: "a whole number", float: "a number", bool: "true or false"}
             if self.takes_formula and re.search("[*/(]", text):
                 names[self.kind] += ", or a formula in N, the number of devices"

@@ -8,13 +8,13 @@ setting, such as `delta`, a `Record` holds it under the *key* `delta_`, and the 
 import contextlib
 import dataclasses
 import functools
-import inspect
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.backend.contexts import set_temporarily
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.mixing import MIXERS
 from ddjax.registry import ConfiguredEntry, Registry, bound_objects
@@ -31,7 +31,6 @@ _SELECTING: dict[str, Registry] = {
     "detector": DETECTORS,
 }
 _offered: ContextVar[tuple[ConfiguredEntry, ...]] = ContextVar("offered", default=())
-_Entry = TypeVar("_Entry", bound=ConfiguredEntry)
 
 
 @functools.lru_cache(maxsize=1024, typed=True)
@@ -89,7 +88,7 @@ def select_parameters(settings: Any, values: Mapping[str, Any] | None = None) ->
     }
 
 
-def bind_keys(entry: _Entry, registry: Registry, settings: Any) -> _Entry:
+def bind_keys[E: ConfiguredEntry](entry: E, registry: Registry, settings: Any) -> E:
     """Return an entry that refers to its parameters by their keys; usually, these equal the names."""
     keys = {name: key for name in list_entry_fields(entry, registry) if (key := make_key(name, settings)) != name}
     if not keys:
@@ -190,6 +189,6 @@ def list_shipped_fields(settings: type) -> dict[str, Field]:
 def describe_undeclared_argument(name: str, algorithm: Any = None) -> str:
     """Say how to make an argument of this `algorithm` or of a registered one a setting; empty if none has it."""
     for entry in [algorithm] if isinstance(algorithm, ConfiguredEntry) else ALGORITHMS.additions():
-        if name in inspect.signature(entry.build, follow_wrapped=False).parameters and name not in entry.settings:
+        if name in read_signature(entry.build, follow_wrapped=False).parameters and name not in entry.settings:
             return f'declare it in the entry of {entry.name}, as in parameters={{"{name}": Parameter("Its help.")}}'
     return ""

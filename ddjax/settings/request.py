@@ -31,7 +31,7 @@ class GivenSettings(NamedTuple):
     inherited: frozenset[str] = frozenset()
     from_file: frozenset[str] = frozenset()
     presets: dict[str, Any] | None = None
-    reread: Callable[[dict[str, Any]], "GivenSettings"] | None = None
+    reread: Callable[[dict[str, Any]], GivenSettings] | None = None
     grids: tuple[Any, ...] = ()
 
     def take(self, cls: Any, **overrides: Any) -> Any:

@@ -4,7 +4,7 @@ import dataclasses
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import cloudpickle
 
@@ -27,7 +27,6 @@ from ddjax.settings.parameters import offer_parameters, setting_fields
 from ddjax.simulation import SELECTIONS
 from ddjax.text.phrases import install_hint
 
-T = TypeVar("T")
 _run = partial(setting, section="Run", role=Role.PROGRAM)
 _data = partial(setting, section="Data", role=Role.PROGRAM)
 _network = partial(setting, section="Devices and network", role=Role.PROGRAM)
@@ -1297,6 +1296,6 @@ def _unpickle_request(attributes: bytes) -> Settings:
     return request
 
 
-def select_fields(read: Callable[[Field], T]) -> dict[str, T]:
+def select_fields[T](read: Callable[[Field], T]) -> dict[str, T]:
     """Return name → `read(field)` for the built-in settings for which that is true or not empty."""
     return {name: value for name, field in builtin_fields(Settings).items() if (value := read(field))}

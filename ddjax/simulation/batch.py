@@ -15,8 +15,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding, strategies
-from ddjax.backend.footprint import operation_count
-from ddjax.backend.unstable import open_program
 from ddjax.errors import DivergedError
 from ddjax.simulation.programs import Program
 from ddjax.simulation.runner import Evaluation, Progress, adapt_pace, close_interval, iterate
@@ -164,13 +162,10 @@ def _compile_batch(
         )[1:]
 
     mesh = simulation.mesh
-    platform = sharding.mesh_platform(mesh)
-    operations = operation_count(open_program(simulation.traced))
-    quick = strategies.quick_compiler_options(platform, operations)
-    once = quick | strategies.one_shot_compiler_options(platform, level=0)
-    compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh), compiler_options=quick)
+    once = strategies.one_shot_compiler_options(sharding.mesh_platform(mesh), level=0)
+    compiled = partial(Program, mesh=mesh, out_shardings=sharding.replicated_sharding(mesh))
     return _Programs(
-        compiled(advance, donate_argnums=(0,), compiler_options=open_core(simulation).loop_options | quick),
+        compiled(advance, donate_argnums=(0,), compiler_options=open_core(simulation).loop_options),
         compiled(lambda states: jax.tree.map(lambda *leaves: jnp.stack(leaves), *states), compiler_options=once),
         compiled(lambda states, run: jax.tree.map(operator.itemgetter(run), states), out_shardings=simulation.layout),
     )

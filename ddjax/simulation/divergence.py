@@ -33,7 +33,7 @@ class DivergenceMonitor(NamedTuple):
     level: jax.Array
     start: jax.Array
 
-    def follow(self, info: Info) -> "DivergenceMonitor":
+    def follow(self, info: Info) -> DivergenceMonitor:
         """Return the monitor, updated with the losses of one more round."""
         decay = _DECAY ** info.steps.astype(self.level.dtype)
         loss = info.loss / jnp.maximum(info.steps, 1)

@@ -163,7 +163,7 @@ class _Moments(NamedTuple):
     mean: jax.Array
     squares: jax.Array
 
-    def add(self, s: jax.Array, weights: jax.Array) -> "_Moments":
+    def add(self, s: jax.Array, weights: jax.Array) -> _Moments:
         """Add the soft decisions `[n, K, B]` of models that stand for `weights` `[n]` devices.
 
         This is the pairwise update of Chan, Golub and LeVeque, which stays accurate when the devices nearly agree.
@@ -182,7 +182,7 @@ class _Moments(NamedTuple):
         between = self.devices * share * jnp.square(shift).sum(0)
         return _Moments(count, self.mean + share * shift, self.squares + within + between)
 
-    def add_by_shard(self, s: jax.Array, weights: jax.Array) -> "_Moments":
+    def add_by_shard(self, s: jax.Array, weights: jax.Array) -> _Moments:
         """Add each shard's models to its own row of the moments `[S, …]`, so that no shard waits for another."""
 
         def add(_: tuple, moments: _Moments, s: jax.Array, weights: jax.Array) -> _Moments:
@@ -190,7 +190,7 @@ class _Moments(NamedTuple):
 
         return sharding.map_padded_shards(add, (), self, s, weights)
 
-    def merge(self, stacked: "_Moments") -> "_Moments":
+    def merge(self, stacked: _Moments) -> _Moments:
         """Add the moments `[S, …]` of several sets of devices."""
         merged = self.add(stacked.mean, stacked.devices)
         return merged._replace(squares=merged.squares + stacked.squares.sum(0))

@@ -69,7 +69,7 @@ class Totals(NamedTuple):
     time_errors: Any = None
     carried: Any = None
 
-    def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> "Totals":
+    def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> Totals:
         """Return the totals after adding one more round, whose metrics are `info`."""
         watch = self.watch.follow(info)
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
@@ -89,7 +89,7 @@ class Totals(NamedTuple):
         times, errors = _add_with_error(origin, ends)
         return totals._replace(times=times, time_errors=errors)
 
-    def _add_losses_accurately(self, totals: "Totals", info: Info) -> "Totals":
+    def _add_losses_accurately(self, totals: Totals, info: Info) -> Totals:
         sums: dict[str, Any] = {}
         errors = {}
         for name, error in self.loss_errors.items():
@@ -418,7 +418,7 @@ class Simulation:
             )
         return tree_shapes(place_problem(described, self.mesh, self._groups)) == tree_shapes(self.problem)
 
-    def with_problem(self, problem: Problem, hyperparameters: Any = None, timing: Timing | None = None) -> "Simulation":
+    def with_problem(self, problem: Problem, hyperparameters: Any = None, timing: Timing | None = None) -> Simulation:
         """Return a simulation that reuses the compiled code for another problem and other hyperparameters.
 
         Args:
@@ -450,7 +450,7 @@ class Simulation:
         clone.timing = timing and self._place(timing)
         return clone
 
-    def with_algorithm(self, algorithm: Algorithm, state: Any) -> "Simulation":
+    def with_algorithm(self, algorithm: Algorithm, state: Any) -> Simulation:
         """Return a simulation of another algorithm on the same problem.
 
         `state` gives the shapes of the new algorithm's state. The new algorithm must send the same types and sizes of

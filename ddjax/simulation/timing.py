@@ -95,7 +95,7 @@ class Timing:
         default=None, metadata={"static": True}
     )
 
-    def with_jitter(self, key: jax.Array) -> "Timing":
+    def with_jitter(self, key: jax.Array) -> Timing:
         """Return the `Timing` of one round, with the random variation of the computing times drawn from `key`."""
         if self.jitter is None:
             return self

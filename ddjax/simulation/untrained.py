@@ -51,7 +51,8 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
 
     needed = [leaf is shapes.round for leaf in leaves]
     program, reads = counting(needed)
-    while (union := list(map(operator.or_, needed, reads))) != needed:  # what a round reads must be computed, too
+    # What a round reads must be computed, too.
+    while (union := list(map(operator.or_, needed, reads, strict=True))) != needed:
         needed = union
         program, reads = counting(needed)
     if any(need and jnp.issubdtype(leaf.dtype, jnp.inexact) for need, leaf in zip(needed, leaves, strict=True)):

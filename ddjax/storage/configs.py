@@ -23,7 +23,7 @@ def read_config(folder: Path) -> dict[str, Any]:
         return add_data_digests(upgrade_config(load_stored_config(folder)), read_data_digests(folder))
     except InputError:
         raise
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         reason = "it holds a sweep, whose runs are in cells/NAME" if holds_sweep(folder) else f"no readable {CONFIG}"
         raise NoRunError(f"{str(folder)!r} holds no run ({reason})") from None
 

@@ -178,7 +178,7 @@ def _predicts_with_its_models(experiment: Experiment, state: Any) -> bool:
     with jax.set_mesh(experiment.simulation.mesh), allow_rank_promotion():
         try:
             return bool(jax.jit(compare)(state, experiment.simulation.problem))
-        except (TypeError, ValueError):  # the state holds other things than the population's models
+        except TypeError, ValueError:  # the state holds other things than the population's models
             return False
 
 

@@ -334,7 +334,7 @@ def check_files(settings: Record, config: Mapping[str, Any]) -> None:
     saved = _read_saved_data(config)
     try:
         changed = [path for path, digest in file_digests(settings).items() if digest not in saved["files"].values()]
-    except (OSError, InputError, KeyError):
+    except OSError, InputError, KeyError:
         return
     if changed:
         raise InputError(

@@ -411,7 +411,7 @@ def _read_rows(path: Path) -> list[dict[str, str]]:
         complete = all(int(row["round"]) >= 0 and None not in row and None not in row.values() for row in rows)
         if "round" in (table.fieldnames or ()) and complete:
             return rows
-    except (OSError, ValueError, KeyError, TypeError, csv.Error):
+    except OSError, ValueError, KeyError, TypeError, csv.Error:
         pass
     raise InputError(f"cannot resume: {str(path)!r} is missing or damaged")
 
@@ -461,6 +461,6 @@ def _round_offsets(path: Path, head: bytes) -> dict[float, int]:
                 end += len(line)
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise InputError(f"cannot resume: {str(path)!r} is damaged") from None
     return starts | {math.inf: end}

@@ -185,5 +185,5 @@ def read_measured(folder: Path) -> Measured:
         values, devices = upgrade_measurements(values, devices, [*COSTS][1:])
         del values["round"]
         return Measured(values, devices, summary["facts"])
-    except (OSError, ValueError, KeyError, AttributeError):
+    except OSError, ValueError, KeyError, AttributeError:
         raise InputError(f"{str(folder)!r} is damaged; remove it to repeat that run") from None

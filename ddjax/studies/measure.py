@@ -12,9 +12,7 @@ import numpy as np
 
 from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.methods.algorithm import find_outline
-from ddjax.backend import sharding, strategies
-from ddjax.backend.footprint import operation_count
-from ddjax.backend.unstable import open_program
+from ddjax.backend import sharding
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.sparse import is_sparse
@@ -206,7 +204,9 @@ def measure_runs(
 
     if not ranges:
         traces = record([experiment.simulation.hyperparameters for experiment in experiments], width)
-        return [*map(conclude, cells, experiments, traces, (_describe_miss(trace, study) for trace in traces))]
+        return [
+            *map(conclude, cells, experiments, traces, (_describe_miss(trace, study) for trace in traces), strict=True)
+        ]
     # With noise or a schedule, an error may rise or fall again after it has settled.
     is_noisy = settings.batch_size or settings.gradient_noise
     may_stop_early = not is_noisy and settings.learning_rate_schedule == "constant"
@@ -380,11 +380,9 @@ def _compile_measure(
             quantities = quantities._replace(objective=errors["objective"], gradient_norm_sq=norms)
         return errors, quantities, linear_coefficients(models.devices) if is_exact else None
 
-    operations = operation_count(open_program(simulation.traced))
     width = np.asarray(simulation.problem.private_counts).max()
-    options = strategies.quick_compiler_options(sharding.mesh_platform(simulation.mesh), operations)
     program = open_core(simulation).derived.setdefault(
-        (_compile_measure, measure_at, is_exact), Program(measure, simulation.mesh, (0,), compiler_options=options)
+        (_compile_measure, measure_at, is_exact), Program(measure, simulation.mesh, (0,))
     )
     problem = simulation.problem
     values = simulation.hyperparameters

@@ -10,7 +10,6 @@ import jax
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from ddjax.backend import sharding, strategies
 from ddjax.backend.memo import compute_once
 from ddjax.backend.muting import share_between_threads
 from ddjax.backend.precision import prefer_float64_hardware
@@ -204,10 +203,9 @@ def _solve(
     experiment: Experiment, learner: Learner, params: PyTree, objective: Objective
 ) -> tuple[Any, dict[str, float], dict[str, float]]:
     """Return the optimum, the constants, and for each error the size of the numbers from which it is computed."""
-    options = strategies.quick_compiler_options(sharding.mesh_platform(), 0)
     shares = objective.shares
     key = query_devices, _identify_model(experiment)
-    program = compute_once(key, lambda: jax.jit(partial(query_devices, learner), compiler_options=options))
+    program = compute_once(key, lambda: jax.jit(partial(query_devices, learner)))
     arrays = jax.device_put((params, objective))
     start = np.concatenate([*map(np.ravel, jax.tree.leaves(params))])
 

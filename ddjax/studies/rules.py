@@ -17,6 +17,7 @@ import jax
 import numpy as np
 
 from ddjax.backend.mistakes import explain_mistakes
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import OPTIONAL
 from ddjax.hashing.identity import Identity, identify
@@ -104,7 +105,7 @@ def read_rule(name: str, value: Any) -> Any:
 def _read_rule(name: str, value: Any) -> Any:
     if inspect.isfunction(value.func if isinstance(value, functools.partial) else value):
         bound = getattr(value, "keywords", {})  # by a partial function
-        parameters = [item for item in inspect.signature(value).parameters.values() if item.name not in bound]
+        parameters = [item for item in read_signature(value).parameters.values() if item.name not in bound]
         required = [item.name for item in parameters if item.default is item.empty]
         if {*required} <= SYMBOLS.keys():
             symbols = [item.name for item in parameters if item.name in SYMBOLS]
@@ -148,7 +149,7 @@ def _describe_function(formula: Any, symbols: Sequence[str]) -> str:
         text = line[min(span[2] for span in spans) : max(span[3] for span in spans)].decode(errors="replace")
     if text in ("", "<lambda>"):
         text = f"formula {identify(function).digest[:6]}"
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     captured = {name: item.default for name, item in parameters.items() if name not in symbols}
     captured |= dict(zip(parameters, arguments, strict=False)) | getattr(formula, "keywords", {})
     captured |= inspect.getclosurevars(function).nonlocals

@@ -45,7 +45,7 @@ class _Monitor(NamedTuple):
     start: Any
     since: Any
 
-    def follow(self, info: Info) -> "_Monitor":
+    def follow(self, info: Info) -> _Monitor:
         sends = reduce(operator.or_, [jnp.any(counts) for counts in jax.tree.leaves(info.messages)], False)
         return self._replace(losses=self.losses and self.losses.follow(info), exchanges=self.exchanges + sends)
 
@@ -140,7 +140,7 @@ def prepare_batch(
     )
     experiments = _pad_experiments(experiments, len(changes))
     keys = [jax.random.key(run.settings.seed) for run in experiments]
-    batch = Batch([*map(_apply_changes, experiments, changes)], keys, observer)
+    batch = Batch([*map(_apply_changes, experiments, changes, strict=True)], keys, observer)
     batch.precompile(totals)
     if _follows_loss(study, solved, experiment):
         precompile(first, "begin")

@@ -70,7 +70,7 @@ class Outcome(NamedTuple):
         return self._asdict() | {"texts": {name: base64.b64encode(data).decode() for name, data in files.items()}}
 
     @classmethod
-    def from_json(cls, values: dict[str, Any]) -> "Outcome":
+    def from_json(cls, values: dict[str, Any]) -> Outcome:
         """Invert `to_json`."""
         return cls(**values)._replace(texts={name: base64.b64decode(text) for name, text in values["texts"].items()})
 

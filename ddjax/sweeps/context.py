@@ -38,7 +38,7 @@ class Context(NamedTuple):
     make_callbacks: Callable[[SweepRun], Sequence[Callback]] | None = None
     plans: Mapping[Path, StoredPlan] = {}
 
-    def place_shard(self, *folders: Path) -> "Context":
+    def place_shard(self, *folders: Path) -> Context:
         """Complete the shard by the division in the first of these folders that records one; see `Shard.place`."""
         if self.shard.tasks or not (self.shard.array or self.shard.total > 1):
             return self

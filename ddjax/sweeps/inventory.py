@@ -155,7 +155,7 @@ class Inventory:
             try:
                 content = json.loads(path.read_text("utf-8"))
                 return Division(int(content["total"]), tuple(content["tasks"]), dict(content["runs"]))
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 raise InputError(f"{str(path)!r} is damaged; remove it, and submit all shards again") from None
 
 

@@ -46,7 +46,7 @@ class EstimatedQueue(BatchQueue):
         takes_turns = accelerators > 1 and not estimate.accelerator_memory
         super().__init__(batches, memory, seconds, estimate.compiling, accelerators, takes_turns)
 
-    def with_batches(self, batches: Sequence[RunBatch]) -> "EstimatedQueue":
+    def with_batches(self, batches: Sequence[RunBatch]) -> EstimatedQueue:
         """Return the program for another division of its runs."""
         return EstimatedQueue(self.name, batches, self.estimate, self._speed)
 

@@ -70,7 +70,7 @@ class Reporter:
         """
         return contextlib.nullcontext(SweepDisplay())
 
-    def conclude(self, path: Path | str, finished: int, total: int, failures: "pd.DataFrame") -> None:
+    def conclude(self, path: Path | str, finished: int, total: int, failures: pd.DataFrame) -> None:
         """Report that `finished` of `total` runs are stored in `path`.
 
         `failures` has a row for each run of this process that diverged or failed.

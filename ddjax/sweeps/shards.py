@@ -73,7 +73,7 @@ class Shard(NamedTuple):
     def __str__(self) -> str:
         return f"{self.number}/{self.total}"
 
-    def place(self, division: Division | None, has_begun: bool, warn: Callable[[str], None]) -> "Shard":
+    def place(self, division: Division | None, has_begun: bool, warn: Callable[[str], None]) -> Shard:
         """Return the shard within the whole sweep, given the recorded `division` and whether the sweep has begun.
 
         Raises:

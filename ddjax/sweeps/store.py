@@ -578,7 +578,7 @@ class Store:
         try:
             table = pd.read_csv(self.path / "timings.csv", skipinitialspace=True).set_index("cell")
             return table["seconds_overhead"].astype(float).to_dict()
-        except (OSError, ValueError, KeyError):  # the table is missing or damaged, or lacks the column
+        except OSError, ValueError, KeyError:  # the table is missing or damaged, or lacks the column
             return {}
 
     def _list_ended(self) -> tuple[set[str], set[str]]:

@@ -85,7 +85,7 @@ def read_plan(folder: Path, earlier: StoredPlan | None = None) -> StoredPlan:
     """Read the plan in a folder; if its file has not changed since an `earlier` reading, return that."""
     try:
         data = (folder / PLAN).read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         data = None
     except OSError:
         data = b""

@@ -205,7 +205,7 @@ def read_run(folder: Path) -> StoredRun:
             columns[column] = np.full(len(columns["round"]), summary[column], float)
     except FileNotFoundError:
         raise ValueError(f"{name} is missing") from None
-    except (ValueError, KeyError, TypeError, IndexError, AttributeError, csv.Error):
+    except ValueError, KeyError, TypeError, IndexError, AttributeError, csv.Error:
         raise ValueError(f"{name} cannot be read") from None
     if lacks_rows:
         raise ValueError("metrics.csv lacks rows")
@@ -220,7 +220,7 @@ def _read_reason(path: Path) -> str | None:
         return json.loads(path.read_text("utf-8"))["reason"]
     except FileNotFoundError:
         return None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return f"unknown, because failed/{path.name} is damaged"
 
 

@@ -190,7 +190,7 @@ class Display(SweepDisplay):
         self._bar = open_progress_bar(total=1.0, bar_format="{desc} |{bar}| {elapsed}{postfix}", desc=self._count())
         self._said, self._lines = self._start, self._bar.disable
 
-    def __enter__(self) -> "Display":
+    def __enter__(self) -> Display:
         self._said -= _SAY_EVERY  # the wait before this display may have been silent, too
         self._thread.start()
         return self

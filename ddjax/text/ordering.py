@@ -3,12 +3,10 @@
 import math
 import re
 from collections.abc import Collection
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def sort_names(names: Collection[T]) -> list[T]:
+def sort_names[T](names: Collection[T]) -> list[T]:
     """Sort names by the numbers in them, and otherwise as texts; names that are no texts keep Python's order.
 
     Examples:

@@ -423,7 +423,7 @@ def _explain_missing_models(folder: Path) -> str:
     resume = f"{command_invocation('train')} --resume --output_dir={path}"
     try:
         summary = json.loads((folder / "summary.json").read_text("utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return f"{start} the run is not complete; continue with {resume}"
     if summary.get("status") == "diverged":
         return f"{start} the run diverged"

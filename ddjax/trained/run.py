@@ -167,7 +167,7 @@ class TrainedRun:
         return self
 
     @functools.cached_property
-    def metrics(self) -> "pd.DataFrame":
+    def metrics(self) -> pd.DataFrame:
         """The table of `metrics.csv`, which has one row for each evaluation during training."""
         import pandas as pd  # slow to import
 
@@ -185,11 +185,11 @@ class TrainedRun:
             return self._contents.summary
         try:
             return json.loads((self.path / "summary.json").read_text("utf-8"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise InputError(f"{str(self.path)!r} has no readable summary.json; the run is not complete") from None
 
     @functools.cached_property
-    def models(self) -> "TrainedModels":
+    def models(self) -> TrainedModels:
         """Mapping from each device to its trained model; see `TrainedModels`."""
         contents = self._contents or self._read_checkpoint()
         recorded = self._included, self._places, bound_objects(self._spec), contents, self._guards
@@ -238,7 +238,7 @@ class TrainedRun:
             return Packing.from_json(fields).unpack(x)
         return self.models._reshape_for_jax(x, device) if self._included and self._has_models() else x
 
-    def predict(self, data: Any, device: str | int = "mean") -> "pd.DataFrame":
+    def predict(self, data: Any, device: str | int = "mean") -> pd.DataFrame:
         """Predict the targets of new examples.
 
         Args:

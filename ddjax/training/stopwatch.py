@@ -13,7 +13,7 @@ def process_age() -> float:
             "SC_CLK_TCK"
         )
         return time.clock_gettime(time.CLOCK_BOOTTIME) - started
-    except (OSError, ValueError, IndexError, AttributeError):
+    except OSError, ValueError, IndexError, AttributeError:
         return time.process_time()
 
 

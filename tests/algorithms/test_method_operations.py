@@ -39,7 +39,7 @@ def value(n, x, rows=slice(None)):
 
 
 def gradients(x):
-    return np.array([*map(gradient, range(N), np.broadcast_to(x, (N, P)))])
+    return np.array([*map(gradient, range(N), np.broadcast_to(x, (N, P)), strict=True)])
 
 
 def top(x):
@@ -174,7 +174,7 @@ def test_computed_masks_select_links_and_senders():
 
     curves, x, senders = study(algorithm=lazy).curves, np.zeros((N, P)), []
     for round in range(ROUNDS):
-        losses, present = np.array([*map(value, range(N), x)]), np.arange(N) != round % N
+        losses, present = np.array([*map(value, range(N), x, strict=True)]), np.arange(N) != round % N
         matrix = W * np.outer(present, present)
         x = (matrix + np.diag(1 - matrix.sum(1))) @ (x - ETA * gradients(x))
         x = x + 0.1 * W @ (x * (losses > 0.4)[:, None])

@@ -50,7 +50,7 @@ def test_a_cuda_plugin_of_another_version_is_named_with_its_remedy(cuda, version
 def test_pip_installs_no_jax_after_the_last_tested_one():
     lines = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"]
     (accepted,) = (item.specifier for item in map(Requirement, lines) if item.name == "jax")
-    assert [*accepted.filter([*TESTED_VERSIONS, "0.12.2", "0.12.3", "0.13.0"])] == [*TESTED_VERSIONS]
+    assert [*accepted.filter([*TESTED_VERSIONS, "0.12.1", "0.12.3", "0.13.0"])] == [*TESTED_VERSIONS]
 
 
 @pytest.mark.second_tier("integration")

@@ -154,7 +154,7 @@ def test_random_convolutions_are_computed_or_refused_as_by_xla(seed):
     fast, plain = (partial(module.conv_general_dilated, **options) for module in (operations, lax))
     try:
         jax.eval_shape(plain, x, kernel)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         with pytest.raises((ValueError, TypeError)):
             fast(x, kernel)
     else:

@@ -54,7 +54,7 @@ def test_class_shares_do_not_depend_on_the_names_of_the_classes(share):
         apply_partition("class_shares", labels.astype(int), 10, np.random.default_rng(0), 100)
         for labels in (is_rare, ~is_rare)
     )
-    assert all(map(np.array_equal, first, second))
+    assert all(map(np.array_equal, first, second, strict=True))
     assert all(is_rare[part].any() for part in first)
 
 

@@ -242,7 +242,7 @@ def test_threads_that_share_a_sparse_product_change_no_bit(transposed):
     vectors = jnp.asarray(rng.normal(size=(7, 5, 900 if transposed else 60)))
     multiply = partial(sparse.SparseMatrix(matrix).multiply, transposed)
     together = jax.vmap(multiply)(rows, vectors)
-    np.testing.assert_array_equal(together, [*map(multiply, rows, vectors)])
+    np.testing.assert_array_equal(together, [*map(multiply, rows, vectors, strict=True)])
     dense = matrix.toarray()[rows]
     np.testing.assert_allclose(together, np.asarray(vectors) @ (dense if transposed else dense.mT), atol=1e-4)
 

@@ -2,7 +2,6 @@
 
 import os
 from collections import Counter
-from importlib.metadata import version
 
 import pytest
 
@@ -20,9 +19,6 @@ def pytest_load_initial_conftests(early_config):
     os.environ.setdefault("JAX_PLATFORMS", "cpu")  # else JAX complains about a GPU, or fills its memory
     # Tests compile much and compute little, so less optimized programs are faster overall.
     os.environ["XLA_FLAGS"] = f"--xla_backend_optimization_level=1 {os.environ.get('XLA_FLAGS', '')}"
-    if version("jaxlib").startswith("0.10."):  # later ones have no such choice
-        # These halve the time to compile.
-        os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false --xla_cpu_parallel_codegen_split_count=1"
 
 
 @pytest.hookimpl(optionalhook=True, tryfirst=True)

@@ -194,7 +194,7 @@ class DryRuns:
         trace = infer_shapes if is_eager() else jax.eval_shape  # which takes a graph in float64 without a warning
         try:
             trace(run, problem)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             if self.is_central or list_operations(self.rule, parameters, False):
                 raise
             if list_operations(self.rule, parameters, True):

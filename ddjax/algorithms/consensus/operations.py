@@ -310,7 +310,7 @@ def _promote_short_dtype(x: jax.Array) -> jax.Array:
 def _broadcast(rule: ConsensusRule, content: str, value: Any, shape: tuple[int, ...]) -> jax.Array:
     try:
         return jnp.broadcast_to(value, shape)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _make_error(rule, f"{content} must fit the shape {[*shape]}, got {_describe(value)}") from None
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from ddjax.algorithms.registry import CONSENSUS
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.mixing.checks import check_mixing
 from ddjax.mixing.predictions import adapt_compression
@@ -50,10 +51,10 @@ class ConsensusRule(ConfiguredEntry):
         """Whether the function `state` takes the devices' data, and not a parameter of the rule named `data`."""
         if not callable(self.state) or DATA in self.settings:
             return False
-        _, *parameters = inspect.signature(self.state).parameters.values()
+        _, *parameters = read_signature(self.state).parameters.values()
         return any(item.name == DATA and item.default is item.empty for item in parameters)
 
-    def adapt_to(self, mixer: Mixer) -> "ConsensusRule":
+    def adapt_to(self, mixer: Mixer) -> ConsensusRule:
         """Return the rule in the form that suits a mixer; raise `InputError` if there is none."""
         if self.tracks_mean and "biased" in mixer.traits:
             raise InputError(
@@ -104,7 +105,7 @@ class ConsensusRule(ConfiguredEntry):
 
 def make_rule(function: Callable, **attributes: Any) -> ConsensusRule:
     """Make the entry of a rule, whose parameters get the settings of the same names."""
-    parameters = [*inspect.signature(function).parameters.values()] if inspect.isfunction(function) else []
+    parameters = [*read_signature(function).parameters.values()] if inspect.isfunction(function) else []
     if len(parameters) < 2 or any(item.kind in (item.VAR_KEYWORD, item.VAR_POSITIONAL) for item in parameters):
         raise InputError("a consensus rule must be a function (s, net, …) that names all its parameters")
     name = function.__name__
@@ -144,13 +145,13 @@ def call_with_parameters(function: Callable, parameters: Mapping[str, Any], *arg
 
 
 def _select_parameters(function: Callable, skipped: int, parameters: Mapping[str, Any]) -> dict[str, Any]:
-    names = [*inspect.signature(function).parameters][skipped:]
+    names = [*read_signature(function).parameters][skipped:]
     return {name: parameters[name] for name in names if name in parameters}
 
 
 def _takes_arguments(function: Any, count: int, parameters: Mapping[str, Any]) -> bool:
     try:
-        inspect.signature(function).bind(*range(count), **_select_parameters(function, count, parameters))
-    except (TypeError, ValueError):
+        read_signature(function).bind(*range(count), **_select_parameters(function, count, parameters))
+    except TypeError, ValueError:
         return False
     return True

@@ -45,7 +45,7 @@ class State(NamedTuple):
         fields = {name: getattr(self, field) for name, field in _FIELD_OF_TABLE.items()}
         return {name: table for name, table in {**fields, **self.other_tables}.items() if table is not None}
 
-    def with_tables(self, tables: Mapping[str, jax.Array]) -> "State":
+    def with_tables(self, tables: Mapping[str, jax.Array]) -> State:
         """Return the state with these tables in place of its own."""
         other_tables = dict(tables)
         fields: dict[str, Any] = {field: other_tables.pop(name, None) for name, field in _FIELD_OF_TABLE.items()}

@@ -55,7 +55,7 @@ class Audience(NamedTuple):
     branch: Scope = ()
     mask: int | None = None
 
-    def includes(self, audience: "Audience") -> bool:
+    def includes(self, audience: Audience) -> bool:
         """Return whether these devices are certain to take part whenever those of the other audience do."""
         has_same_rounds = audience.branch[: len(self.branch)] == self.branch
         return has_same_rounds and self.mask in (None, audience.mask)
@@ -116,7 +116,7 @@ class Dataflow:
         checkpoint_name(jnp.asarray(x), f"{_TAG}{len(self._marks)}")
         self._marks.append((role, detail, first))
 
-    def read(self, traced: Any, models: tuple[int, ...] = ()) -> "Graph":
+    def read(self, traced: Any, models: tuple[int, ...] = ()) -> Graph:
         """Return the graph of a `traced` dry run; a server's model may fill all rows of the shape `models`."""
         graph = Graph(traced)
         scope: Scope = ()

@@ -38,32 +38,32 @@ class Owners(NamedTuple):
     is_index: bool = False
 
     @classmethod
-    def of_rows(cls, first: int, count: int) -> "Owners":
+    def of_rows(cls, first: int, count: int) -> Owners:
         """Return the owners of an array whose rows belong to consecutive devices."""
         return cls(None, None).place(0, first + np.arange(count))
 
     @classmethod
-    def of_examples(cls, count: int) -> "Owners":
+    def of_examples(cls, count: int) -> Owners:
         """Return the owners of the pooled private examples."""
         return cls.of_rows(_FIRST_EXAMPLE, count)
 
-    def place(self, axis: int | None, devices: Any = None) -> "Owners":
+    def place(self, axis: int | None, devices: Any = None) -> Owners:
         """Return the owners on another axis, and possibly with other `devices`."""
         devices = self.devices if devices is None else devices
         if (devices == devices[:1]).all():
             return self._replace(axis=None, devices=devices[:1] if len(devices) else np.array([_NOBODY]))
         return self._replace(axis=axis, devices=devices)
 
-    def forget(self) -> "Owners":
+    def forget(self) -> Owners:
         """Return unknown owners."""
         return self._replace(axis=None, devices=None)
 
-    def combine(self) -> "Owners":
+    def combine(self) -> Owners:
         """Return the owners of a result that combines all slices."""
         devices = np.unique(self.devices[self.devices != _NOBODY])
         return self.place(None, devices) if len(devices) == 1 else self.forget()._replace(has_leak=True)
 
-    def select(self) -> "Owners":
+    def select(self) -> Owners:
         """Return the owners of a result whose values decide which slices it combines; a server may combine all."""
         return self.forget() if self.is_secret else self.combine()
 
@@ -108,7 +108,7 @@ def follow_until_stable(run: Callable[[list[Any]], Sequence[Any]], carried: list
     while True:  # owners only grow, so this ends
         before = carried
         carried = [merge_owners(*pair) for pair in zip(before, run(before), strict=True)]
-        if all(map(_are_equal, before, carried)):
+        if all(map(_are_equal, before, carried, strict=True)):
             return carried
 
 

@@ -49,7 +49,7 @@ def check_private_values(graph: Graph, devices: int, operations: str) -> None:
         raise blame_equation(culprit, to_device)
 
 
-def _find_use_of_unsent(graph: Graph, analysis: "_Analysis", devices: int) -> JaxprEqn | None:
+def _find_use_of_unsent(graph: Graph, analysis: _Analysis, devices: int) -> JaxprEqn | None:
     """Return the equation in which the server reads rows of an array that its mask has left out, or `None`."""
     masks = {mark.audience.mask: mark.array for mark in graph.roles["selector"]}
     received = [mark for mark in graph.list_with_originals("known") if analysis.owners.get(mark.array)]

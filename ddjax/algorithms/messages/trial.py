@@ -155,7 +155,7 @@ class Trial:
             inputs.append(plain | {x: _choose_rows(devices[self._holders[x]], changed[x], plain[x]) for x in private})
         results: list[Values] = [{}, {}, {}]
         for _ in range(_ROUNDS if self._loops else 1):
-            results = [*map(run, inputs, results)]
+            results = [*map(run, inputs, results, strict=False)]
             yield {x: [_mark_changes(value, after[x]) for after in results[1:]] for x, value in results[0].items()}
 
     def _deal_examples(self, indices: Any) -> np.ndarray:

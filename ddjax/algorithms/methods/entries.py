@@ -12,6 +12,7 @@ import jax
 from ddjax.algorithms.methods.algorithm import OPERATIONS, Method, build_method, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.algorithms.registry import AVERAGING, TRAINING, AlgorithmEntry
+from ddjax.calls import read_signature
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.mixing.registry import ON_GRAPH
 from ddjax.networks.checks import STOCHASTIC
@@ -45,7 +46,7 @@ def make_method_entry(
     `Method` describes the arguments. Without `operations`, each run learns them by tracing the method with a model of
     `dimension` parameters.
     """
-    parameters = [*inspect.signature(function).parameters.values()] if inspect.isfunction(function) else []
+    parameters = [*read_signature(function).parameters.values()] if inspect.isfunction(function) else []
     if len(parameters) < 2 or any(item.kind in (item.VAR_KEYWORD, item.VAR_POSITIONAL) for item in parameters):
         raise InputError("a method must be a function (s, net, step_size, …) that names all its parameters")
     if not (isinstance(state, str) or inspect.isfunction(state)):

@@ -19,7 +19,7 @@ class Layout:
     shapes: Mapping[str, Shape]
 
     @classmethod
-    def from_size(cls, size: int) -> "Layout":
+    def from_size(cls, size: int) -> Layout:
         """Make the layout of a dense layer with `size` parameters, for a trace before the model exists."""
         side = math.isqrt(size - 1)
         return cls({"bias": (size - side**2,)} | ({"kernel": (side, side)} if side else {}))

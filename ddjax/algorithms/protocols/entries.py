@@ -23,6 +23,7 @@ from ddjax.backend.mistakes import (
     quote_line,
     restore_rank_promotion,
 )
+from ddjax.calls import read_signature
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.learning import Population
 from ddjax.learning.prediction import GroupModels, predict_groups
@@ -85,7 +86,7 @@ class Protocol(NamedTuple):
 def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
     """Make the entry of a protocol, whose parameters get the settings of the same names."""
     function = protocol.function
-    parameters = [*inspect.signature(function).parameters.values()] if inspect.isfunction(function) else []
+    parameters = [*read_signature(function).parameters.values()] if inspect.isfunction(function) else []
     if len(parameters) < 2 or any(item.kind in (item.VAR_KEYWORD, item.VAR_POSITIONAL) for item in parameters):
         raise InputError("a protocol must be a function (state, net, …) that names all its parameters")
     for name, choices in _CHOICES.items():

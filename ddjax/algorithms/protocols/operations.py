@@ -2,7 +2,6 @@
 
 import dataclasses
 import functools
-import inspect
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -13,6 +12,7 @@ import jax.numpy as jnp
 from ddjax.algorithms.protocols.sending import MessageOperations
 from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.protocols.stages import Work
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.learning import LossTerm, Phase, Population, RoundKeys
 from ddjax.learning.features import feature_width
@@ -34,7 +34,7 @@ class _CountedPopulation(Population):
     run: Any = dataclasses.field(default=None, kw_only=True, repr=False)
 
     def train(self, *arguments: Any, **options: Any) -> Any:
-        call = inspect.signature(Population.train).bind(self, *arguments, **options)
+        call = read_signature(Population.train).bind(self, *arguments, **options)
         return self.run(**{name: value for name, value in call.arguments.items() if name != "self"})
 
 

@@ -3,17 +3,16 @@
 import collections
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from ddjax.backend import host
 from ddjax.backend.thread_pools import ReusedPool
 
-T = TypeVar("T")
 _CHUNK = 16  # files per task
 _LONG = 8000  # rows; with fewer, threads mostly wait for Python
 
 
-def map_in_parallel(function: Callable[[Any], T], parts: Sequence[Any], rows: int) -> list[T]:
+def map_in_parallel[T](function: Callable[[Any], T], parts: Sequence[Any], rows: int) -> list[T]:
     """Apply a function to each column or block of a table with this number of rows."""
     if rows < _LONG:
         return [*map(function, parts)]
@@ -21,7 +20,7 @@ def map_in_parallel(function: Callable[[Any], T], parts: Sequence[Any], rows: in
         return [*pool.map(function, parts)]
 
 
-def map_files(decode: Callable[[Any], T], files: Any, activity: str, threads: int = 0) -> Generator[T, None, None]:
+def map_files[T](decode: Callable[[Any], T], files: Any, activity: str, threads: int = 0) -> Generator[T]:
     """Yield `decode(file)` for each file, in order; by default, there is a thread for each core."""
     from tqdm import tqdm
 
@@ -30,7 +29,7 @@ def map_files(decode: Callable[[Any], T], files: Any, activity: str, threads: in
     yield from tqdm(results, activity, len(files), leave=False, unit=" files", disable=None, delay=1)
 
 
-def _map_in_threads(decode: Callable[[Any], T], files: Any, threads: int) -> Iterator[T]:
+def _map_in_threads[T](decode: Callable[[Any], T], files: Any, threads: int) -> Iterator[T]:
     """Submit only a few tasks ahead, so that an error or an interruption need not wait for all files."""
 
     def decode_chunk(start: int) -> list[T]:

@@ -116,7 +116,7 @@ class FeatureExtractor(NamedTuple):
     widths: Sequence[int] = ()
     raw_bytes: float = 0
 
-    def split(self) -> list["FeatureExtractor"]:
+    def split(self) -> list[FeatureExtractor]:
         """Return an extractor for each of the models."""
         models = (self.model, self.origin), *self.further
         return [self._replace(model=model, origin=origin, further=()) for model, origin in models]

@@ -89,7 +89,7 @@ class Scaling(NamedTuple):
         return scaled
 
     @classmethod
-    def restored(cls, record: Mapping[str, Any]) -> "Scaling":
+    def restored(cls, record: Mapping[str, Any]) -> Scaling:
         """Restore a scaling from a dictionary that the method `record` returned."""
         offset = np.array(record.get("offset", 0.0))
         scale = np.array(record.get("scale", 1.0))

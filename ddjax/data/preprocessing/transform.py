@@ -83,7 +83,7 @@ class Preprocessing(NamedTuple):
     typical: Mapping[str, Any] = _UNSCALED
 
     @classmethod
-    def from_metadata(cls, metadata: Mapping[str, Any]) -> "Preprocessing":
+    def from_metadata(cls, metadata: Mapping[str, Any]) -> Preprocessing:
         """Restore the preprocessing from the `Metadata` that was saved with a run.
 
         If the metadata lack the key `standardized`, neither inputs nor targets are scaled.
@@ -109,7 +109,7 @@ class Preprocessing(NamedTuple):
         )
 
     @property
-    def raw(self) -> "Preprocessing":
+    def raw(self) -> Preprocessing:
         """The preprocessing before the feature extractor; without an extractor, all of it."""
         return Preprocessing.from_metadata(self.extractor.raw) if self.extractor else self
 
@@ -247,7 +247,7 @@ class Preprocessing(NamedTuple):
         table.check_columns(spelled.values())
         return tuple(spelled.values())
 
-    def with_categories_of(self, table: Table) -> "Preprocessing":
+    def with_categories_of(self, table: Table) -> Preprocessing:
         """Replace the categories of each column by those that occur in `table`."""
         table = self._restore_positions(table)
         columns = []

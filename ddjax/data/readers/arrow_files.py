@@ -40,7 +40,7 @@ def read_arrow_file(file: Path, options: ReadOptions) -> Table:
     return make_table(str(file), data, options.ignore_columns)
 
 
-def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
+def _read_parquet(file: Path, options: ReadOptions) -> pa.Table:
     """Read a Parquet file; the columns in `options.ignore_columns` may be skipped and filled with nulls.
 
     Before reading, estimate from the file's metadata whether the data fit into memory.
@@ -86,7 +86,7 @@ def _read_parquet(file: Path, options: ReadOptions) -> "pa.Table":
     return pa.table(columns, schema.names, metadata=schema.metadata)
 
 
-def _check_text_size(file: Path, data: "pa.Table") -> None:
+def _check_text_size(file: Path, data: pa.Table) -> None:
     """Raise `InputError` if the dictionary-encoded text columns would be too large once they are decoded.
 
     They must fit both into the free memory and under the fixed size limit `LARGEST`.

@@ -48,7 +48,7 @@ class Cells(NamedTuple):
       notes: remarks for the user on the layout.
     """
 
-    data: "pa.Table"
+    data: pa.Table
     lines: np.ndarray
     has_header: bool
     notes: tuple[str, ...]
@@ -211,7 +211,7 @@ def _read_head(
     return head, Body(separator, first_line, max(len(head), widths[len(widths) // 2]), len(head), True, block)
 
 
-def _find_repeated_headers(data: "pa.Table") -> np.ndarray:
+def _find_repeated_headers(data: pa.Table) -> np.ndarray:
     """Return the numbers of the rows that equal the header; a single column may have its name as a value."""
     import pyarrow.compute as pc
 
@@ -224,7 +224,7 @@ def _find_repeated_headers(data: "pa.Table") -> np.ndarray:
 
 
 def _find_blank_lines(
-    data: "pa.Table", lines: np.ndarray, content: bytes, separator: str, comments: Sequence[int]
+    data: pa.Table, lines: np.ndarray, content: bytes, separator: str, comments: Sequence[int]
 ) -> np.ndarray:
     """Return the numbers of the rows that are no examples.
 
@@ -242,7 +242,7 @@ def _find_blank_lines(
     return rows[is_outside & np.array([not text for text in texts], bool)]
 
 
-def _refuse_totals(path: str, data: "pa.Table", lines: np.ndarray) -> None:
+def _refuse_totals(path: str, data: pa.Table, lines: np.ndarray) -> None:
     last = len(data) - 1
     while last > 0 and not any(column[last].is_valid for column in data.columns):
         last -= 1

@@ -44,7 +44,7 @@ class Body(NamedTuple):
     block: int
 
 
-def parse_rows(path: str, content: bytes, body: Body) -> tuple["pa.Table", np.ndarray]:
+def parse_rows(path: str, content: bytes, body: Body) -> tuple[pa.Table, np.ndarray]:
     """Return the columns as strings, and the number of each row's line; empty cells and blank lines give nulls.
 
     Raises:
@@ -69,7 +69,7 @@ def parse_rows(path: str, content: bytes, body: Body) -> tuple["pa.Table", np.nd
     return pa.table(map_in_parallel(_trim, data.columns, len(data)), data.column_names), lines
 
 
-def _parse(path: str, content: bytes, body: Body) -> tuple["pa.Table", dict[bytes, None]]:
+def _parse(path: str, content: bytes, body: Body) -> tuple[pa.Table, dict[bytes, None]]:
     """Return the rows that have the expected number of cells, and the texts of the other rows."""
     import pyarrow as pa
     import pyarrow.csv
@@ -160,7 +160,7 @@ def check_quotes(path: str, content: bytes, separator: str) -> None:
         raise InputError(f"{path} is not a readable .csv: a cell on line {line} does not end with its quotation mark")
 
 
-def _count_line_breaks(data: "pa.Table") -> np.ndarray:
+def _count_line_breaks(data: pa.Table) -> np.ndarray:
     import pyarrow.compute as pc
 
     breaks = np.zeros(len(data), int)
@@ -170,7 +170,7 @@ def _count_line_breaks(data: "pa.Table") -> np.ndarray:
     return breaks
 
 
-def _trim(column: "pa.ChunkedArray") -> "pa.ChunkedArray":
+def _trim(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Remove the spaces around cells, and make blank cells null."""
     import pyarrow.compute as pc
 

@@ -151,7 +151,7 @@ def _select_format(root: Path, everything: Sequence[Parts], file_format: str) ->
                 saved += [
                     (*parts[:-1], file["filename"]) for file in json.loads(state.read_text("utf-8"))["_data_files"]
                 ]
-            except (ValueError, KeyError, TypeError, RecursionError):
+            except ValueError, KeyError, TypeError, RecursionError:
                 raise InputError(f"{state} does not name the files of the dataset; save it again") from None
     return saved or members
 

@@ -89,7 +89,7 @@ def read_items(data: Any, predicting: bool = False) -> list[np.ndarray] | dict[s
             return _convert_fields(collate(items), True) if collate else _stack_fields(items)
 
         first, second = (read(_REPEATED) for _ in range(2))
-        if not all(map(_are_equal, *(x.values() if isinstance(x, dict) else x for x in (first, second)))):
+        if not all(map(_are_equal, *(x.values() if isinstance(x, dict) else x for x in (first, second)), strict=False)):
             source = f"{type(loader).__name__}.__iter__" if iterates else "the dataset"
             raise InputError(
                 f"{source} gives other examples each time it is read, but ddjax reads it once, also for testing; "

@@ -116,7 +116,7 @@ def _check_row(path: str, place: str, row: Any) -> dict[str, Any]:
     return row
 
 
-def _make_column(values: list[Any], ignored: bool) -> "pa.Array":
+def _make_column(values: list[Any], ignored: bool) -> pa.Array:
     """Convert `values` to an Arrow array; if numbers and strings are mixed, all become strings, as in a CSV file.
 
     The values of an `ignored` column always become strings, so that its type may change within the file.

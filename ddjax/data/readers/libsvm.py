@@ -41,7 +41,7 @@ def _open_libsvm(options: ReadOptions, path: str) -> Splits:
     files = [io.BytesIO(content) for content in contents]
     try:
         parts = load_svmlight_files(files, dtype=working_dtype(), zero_based=True)
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         name, file = [pair for pair in zip(names, files, strict=True) if pair[1].tell()][-1]
         lines = file.getvalue()[: file.tell()].splitlines()  # the parser has stopped at the end of the faulty line
         raise InputError(

@@ -467,7 +467,7 @@ def _digest_frame(frame: Any) -> str:
     """Compute the digest of a DataFrame; empty if pandas cannot hash its cells."""
     try:
         rows = sys.modules["pandas"].util.hash_pandas_object(frame, index=False).to_numpy().tobytes()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     return hashlib.sha256(repr([*frame.columns]).encode() + rows).hexdigest()
 

@@ -206,7 +206,7 @@ def _report_errors(path: str, name: str = "") -> Iterator[None]:
         yield
     except FileNotFoundError:
         raise missing_file_error(path) from None
-    except (InputError, MemoryError):
+    except InputError, MemoryError:
         raise
     except Exception as error:  # NumPy and zipfile raise many types of exception for a damaged file
         if "Object arrays" in str(error):

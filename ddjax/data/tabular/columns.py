@@ -62,7 +62,7 @@ class ParsedColumn(NamedTuple):
     sentinels: tuple[float, ...] = ()
 
     @classmethod
-    def from_texts(cls, texts: Texts, note: str = "") -> "ParsedColumn":
+    def from_texts(cls, texts: Texts, note: str = "") -> ParsedColumn:
         """Describe a column that holds neither numbers nor dates."""
         missing = no_text(texts.distinct)[texts.codes]
         values = np.broadcast_to(np.nan, missing.shape)

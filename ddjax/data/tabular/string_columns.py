@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 _SWAP_SIGNS = bytes.maketrans(b",.", b".,")
 
 
-def may_contain(chunk: "pa.Array", signs: bytes) -> bool:
+def may_contain(chunk: pa.Array, signs: bytes) -> bool:
     """Return false only if no string of an Arrow array has one of these bytes."""
     content = bytes(chunk.buffers()[2] or b"")
     return any(sign in content for sign in signs)
 
 
-def iterate_marked(column: "pa.ChunkedArray") -> Iterator[str]:
+def iterate_marked(column: pa.ChunkedArray) -> Iterator[str]:
     """Yield the texts that have a point or a comma."""
     for chunk in column.chunks:
         for start in range(0, len(chunk) if may_contain(chunk, b".,") else 0, 100):
@@ -27,7 +27,7 @@ def iterate_marked(column: "pa.ChunkedArray") -> Iterator[str]:
             yield from (clean_text(text) for text in texts if "." in text or "," in text)
 
 
-def read_number_column(column: "pa.ChunkedArray", sample: Numbers, decimal: str = "") -> Numbers:
+def read_number_column(column: pa.ChunkedArray, sample: Numbers, decimal: str = "") -> Numbers:
     """Do what `read_numbers` does, for a column whose first cells have given the `sample`."""
     decided = decimal or sample.decimal
     sign = decided or ("," if sample.like.any() else ".")
@@ -40,7 +40,7 @@ def read_number_column(column: "pa.ChunkedArray", sample: Numbers, decimal: str 
     return read_numbers(texts.distinct, decimal).take(texts.codes)
 
 
-def _cast(column: "pa.ChunkedArray", decimal: str) -> Numbers | None:
+def _cast(column: pa.ChunkedArray, decimal: str) -> Numbers | None:
     """Convert a column in which all cells that end in a digit are plain numbers; otherwise return `None`."""
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -58,7 +58,7 @@ def _cast(column: "pa.ChunkedArray", decimal: str) -> Numbers | None:
     return Numbers.from_values(numbers) if are_marks else None
 
 
-def _swap_signs(chunk: "pa.Array") -> "pa.Array":
+def _swap_signs(chunk: pa.Array) -> pa.Array:
     """Exchange commas and points, ten times as fast as `replace_substring`."""
     import pyarrow as pa
 

@@ -59,7 +59,7 @@ class Table(NamedTuple):
     """
 
     path: str
-    data: "pa.Table"
+    data: pa.Table
     parts: tuple[Part, ...]
     untyped: frozenset[str] = frozenset()
     unnamed: frozenset[str] = frozenset()
@@ -153,13 +153,13 @@ class Table(NamedTuple):
             return texts.merge([names.get(label, "") for label in texts.distinct])  # −1 is no label
         return texts
 
-    def _encode(self, name: str, column: "pa.ChunkedArray") -> Texts:
+    def _encode(self, name: str, column: pa.ChunkedArray) -> Texts:
         try:
             return encode_texts(column)
         except (ValueError, NotImplementedError) as error:
             raise InputError(f"{self.path}: column {name!r} cannot be read as text: {error}") from None
 
-    def without_empty_rows(self) -> "Table":
+    def without_empty_rows(self) -> Table:
         """Drop the entirely empty rows, which spreadsheets often write; report their number to the user in `notes`."""
         empty = np.ones(self.rows, bool)
         for column in self.data.columns:
@@ -172,7 +172,7 @@ class Table(NamedTuple):
         note = f"left out {count} without any value (the first is {self.at(int(empty.argmax()))})"
         return self.select_rows(~empty)._replace(notes=(*self.notes, note))
 
-    def select_rows(self, mask: np.ndarray) -> "Table":
+    def select_rows(self, mask: np.ndarray) -> Table:
         """Keep the rows for which `mask` is true."""
         masks = np.split(mask, np.cumsum([len(part.lines) for part in self.parts])[:-1])
         return self._replace(
@@ -182,7 +182,7 @@ class Table(NamedTuple):
             file_splits=[*itertools.compress(self.file_splits, mask)],
         )
 
-    def add_column(self, name: str, values: "pa.Array") -> "Table":
+    def add_column(self, name: str, values: pa.Array) -> Table:
         """Append a column, which counts as present in all files."""
         parts = tuple(part._replace(columns=part.columns and part.columns | {name}) for part in self.parts)
         return self._replace(data=self.data.append_column(name, values), parts=parts)
@@ -199,7 +199,7 @@ class Table(NamedTuple):
                 )
 
 
-def make_table(path: str, data: "pa.Table", ignore_columns: str = "") -> Table:
+def make_table(path: str, data: pa.Table, ignore_columns: str = "") -> Table:
     """Make the table of one file, or of one in-memory object.
 
     Args:
@@ -298,7 +298,7 @@ def _unite_classes(name: str, tables: Sequence[Table], parts: list[Any]) -> tupl
     return parts, names
 
 
-def unite_columns(path: str, name: str, parts: Sequence[Any]) -> "pa.ChunkedArray":
+def unite_columns(path: str, name: str, parts: Sequence[Any]) -> pa.ChunkedArray:
     """Concatenate the Arrow arrays `parts` into one column.
 
     Scalars without a common type, such as numbers mixed with texts, are all converted to texts.
@@ -369,24 +369,24 @@ def name_by_position(count: int) -> list[str]:
     return [str(position) for position in range(1, count + 1)]
 
 
-def is_number(stored: "pa.DataType") -> bool:
+def is_number(stored: pa.DataType) -> bool:
     """Return whether an Arrow type is an integer or floating-point type."""
     import pyarrow as pa
 
     return pa.types.is_integer(stored) or pa.types.is_floating(stored)
 
 
-def is_string(stored: "pa.DataType") -> bool:
+def is_string(stored: pa.DataType) -> bool:
     """Return whether an Arrow type is a string type."""
     return str(stored) in ("string", "large_string", "string_view")
 
 
-def storage_type(stored: "pa.DataType") -> "pa.DataType":
+def storage_type(stored: pa.DataType) -> pa.DataType:
     """Return the underlying type of an Arrow extension type, such as `Array2D` of Hugging Face `datasets`."""
     return getattr(stored, "storage_type", stored)
 
 
-def innermost_type(stored: "pa.DataType") -> tuple["pa.DataType", int]:
+def innermost_type(stored: pa.DataType) -> tuple[pa.DataType, int]:
     """Return the element type of nested lists, and the nesting depth, which is 0 for a scalar type."""
     import pyarrow as pa
 
@@ -397,7 +397,7 @@ def innermost_type(stored: "pa.DataType") -> tuple["pa.DataType", int]:
     return stored, depth
 
 
-def _is_text(column: "pa.ChunkedArray") -> bool:
+def _is_text(column: pa.ChunkedArray) -> bool:
     """Return whether the first value of a binary column is text, because some programs store text as binary."""
     first = next((value.as_py() for value in column if value.is_valid), b"")
     try:
@@ -406,14 +406,14 @@ def _is_text(column: "pa.ChunkedArray") -> bool:
         return False
 
 
-def to_strings(texts: Texts) -> "pa.Array":
+def to_strings(texts: Texts) -> pa.Array:
     """Return an Arrow array with the text of each row; an empty text becomes null."""
     import pyarrow as pa
 
     return pa.array([text or None for text in texts.distinct], pa.large_string()).take(texts.codes)
 
 
-def encode_texts(column: "pa.ChunkedArray") -> Texts:
+def encode_texts(column: pa.ChunkedArray) -> Texts:
     """Convert an Arrow column to texts that `clean_text` has normalized; each distinct value is converted once."""
     import pyarrow as pa
 

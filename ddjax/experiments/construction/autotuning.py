@@ -14,7 +14,7 @@ import statistics
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -92,10 +92,9 @@ class _Experiment(Protocol):
     def settings(self) -> Record: ...
 
 
-E = TypeVar("E", bound=_Experiment)
-
-
-def autotune(default: E, rebuild: Callable[[Strategies], E], options: TuningOptions) -> tuple[E, Tuning]:
+def autotune[E: _Experiment](
+    default: E, rebuild: Callable[[Strategies], E], options: TuningOptions
+) -> tuple[E, Tuning]:
     """Find the fastest execution strategies for an experiment, or read them from the user's cache.
 
     A setting that the user gave is not changed.
@@ -143,7 +142,7 @@ def autotune(default: E, rebuild: Callable[[Strategies], E], options: TuningOpti
     return search.best, Tuning(search.strategies, search.describe())
 
 
-class _Search(Generic[E]):
+class _Search[E: _Experiment]:
     """State of the search, which compares each candidate with the fastest experiment so far.
 
     Attributes:
@@ -348,7 +347,7 @@ def _read_cache(path: Path | None) -> str:
     """Return the strategies in a cache file as a JSON string; an empty string if the file is missing or incomplete."""
     try:
         return json.dumps(dict(json.loads(path.read_text("utf-8")))) if path else ""
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return ""
 
 

@@ -48,7 +48,7 @@ class Blueprint:
         """Build the devices with these hyperparameters, without attacks."""
         return factory.build_population(self._recorder, *self._arguments, values, black=self._black)
 
-    def serves(self, blueprint: "Blueprint") -> bool:
+    def serves(self, blueprint: Blueprint) -> bool:
         """Return whether `blueprint` would build the algorithm that this blueprint has built, given the same shapes."""
         settings = self._settings
         other_settings = blueprint._settings

@@ -88,7 +88,7 @@ class Customization(NamedTuple):
     sequential: bool = False
 
     @classmethod
-    def from_metadata(cls, metadata: Mapping[str, Any]) -> "Customization":
+    def from_metadata(cls, metadata: Mapping[str, Any]) -> Customization:
         """Return the part of the customization that a run records in its metadata, which suffices to predict."""
         inputs = metadata["inputs"]
         counts_ngrams = inputs["tokens"] and "marks_words" not in inputs

@@ -136,7 +136,7 @@ class Experiment(NamedTuple):
         """Step size `ζ` of the consensus, given by the user or chosen automatically; `None` if the run has none."""
         return self.settings.consensus_step_size if "consensus_step_size" in self.settings.used else None
 
-    def with_secret_noise(self) -> "Experiment":
+    def with_secret_noise(self) -> Experiment:
         """Return the experiment with a new `secret`, if it has differential privacy; all processes must call this."""
         if not inputs.privacy_level(self.settings):
             return self
@@ -341,7 +341,7 @@ class _Assembler(NamedTuple):
         arguments = self.shapes, self.facts["outputs"], self.groups, self.hyperparameters
         return factory.build_population(settings, *arguments, black=self.black)
 
-    def fit_optimizers(self, settings: Record) -> "_Assembler":
+    def fit_optimizers(self, settings: Record) -> _Assembler:
         """Attach the trees that the user's optimizers need, try a step, and note how models and optimizers are used."""
         outputs = self.facts["outputs"]
         trial = {**self.hyperparameters, "learning_rate": 1.0}
@@ -354,14 +354,14 @@ class _Assembler(NamedTuple):
         self.facts["notes"] = [*self.facts["notes"], *model_notes, *optimizer_notes]
         return self._replace(groups=groups)
 
-    def fit_mesh(self, settings: Record, problem: Problem, build_population: Callable[[], Population]) -> "_Assembler":
+    def fit_mesh(self, settings: Record, problem: Problem, build_population: Callable[[], Population]) -> _Assembler:
         """Decide whether devices train in sequence, and use no more host devices than a round keeps busy."""
         if meshes.is_faster_in_sequence(self.mesh, settings, problem, build_population):
             self = self._replace(groups=_customize_groups(self.groups, sequential=True))
             build_population = functools.partial(self.build_population, settings)
         return self._replace(mesh=meshes.fit_mesh_to_work(self.mesh, settings, problem, build_population))
 
-    def calibrate_noise(self, settings: Record, topology: Topology, problem: Problem) -> tuple["_Assembler", Problem]:
+    def calibrate_noise(self, settings: Record, topology: Topology, problem: Problem) -> tuple[_Assembler, Problem]:
         """Return an assembler that knows the number of DP-SGD steps, and the problem with the noise for them."""
         calibrate = functools.partial(
             calibrate_dp_noise,

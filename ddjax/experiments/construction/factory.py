@@ -1,7 +1,6 @@
 """Construction of the components of an experiment from its settings: graph, devices, mixers and algorithm."""
 
 import functools
-import inspect
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -18,6 +17,7 @@ from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import locate_function
+from ddjax.calls import read_signature
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.errors import InputError
 from ddjax.experiments.construction import servers
@@ -518,7 +518,7 @@ def find_end_of_warmup(settings: Record, steps: int) -> int:
     rounds = np.unique(np.linspace(0, settings.rounds, _PROBED_ROUNDS).astype(np.int32))
     try:
         rates = jax.vmap(_schedule_rates_by_round(settings, settings.learning_rate or 1.0, steps))(rounds)
-    except (ValueError, TypeError):  # the optimizer needs the model's parameters, as one with masks does
+    except ValueError, TypeError:  # the optimizer needs the model's parameters, as one with masks does
         return 0
     return int(rounds[np.argmax(rates)]) * steps
 
@@ -549,7 +549,7 @@ def _supply_server_options(
 def _check_arguments(function: Callable, /, *arguments: Any, **keywords: Any) -> None:
     """Raise `InputError` if the function of an algorithm does not take the arguments that its entry gives it."""
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*arguments, **keywords)
+        read_signature(function, follow_wrapped=False).bind(*arguments, **keywords)
     except TypeError as error:
         raise InputError(
             f"{locate_function(function)}: {error}; after the population, the function must take the keys of the "

@@ -10,6 +10,7 @@ import numpy as np
 
 from ddjax.backend.memo import ObjectKey
 from ddjax.backend.mistakes import allow_rank_promotion, explain_mistakes
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.learning.batch_axes import LARGER_BATCH, OutputShapes, crop_outputs
 from ddjax.learning.own_loss import Score
@@ -54,7 +55,7 @@ def examine_function(name: str, score: Score, outputs: OutputShapes, y: np.ndarr
 
 def _find_mask_parameter(function: Callable) -> inspect.Parameter | None:
     try:
-        parameters = [*inspect.signature(function).parameters.values()]
+        parameters = [*read_signature(function).parameters.values()]
     except ValueError:  # a built-in function
         return None
     # The targets of a segmentation may be called `mask`, too.
@@ -144,7 +145,7 @@ def _couples_examples(score: Score, shapes: OutputShapes, y: np.ndarray) -> bool
 
     try:
         return not _agree(score_both_ways, shapes.resize(_SAMPLE), _draw_targets(y, _SAMPLE))
-    except (TypeError, ValueError, IndexError):  # it needs more examples, as a recall among the best five does
+    except TypeError, ValueError, IndexError:  # it needs more examples, as a recall among the best five does
         return True
 
 

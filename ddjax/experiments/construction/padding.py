@@ -52,7 +52,7 @@ def _ignores_padding(problem: Problem, blueprint: Blueprint, values: Hyperparame
 
     try:
         return outline(2) == outline(4099)
-    except (TypeError, ValueError):  # the algorithm needs the true width, or `Simulation` will explain a mistake
+    except TypeError, ValueError:  # the algorithm needs the true width, or `Simulation` will explain a mistake
         return False
 
 

@@ -39,7 +39,7 @@ def read_schema(path: str) -> dict[str, Any] | None:
         if "schema" in metadata:
             return json.loads(metadata["schema"])
         return describe_schema(json.loads((file.parent.parent / CONFIG).read_text("utf-8"))["data"])
-    except (OSError, ValueError, KeyError):  # a file of an earlier version, outside the folder of its run
+    except OSError, ValueError, KeyError:  # a file of an earlier version, outside the folder of its run
         return None
 
 

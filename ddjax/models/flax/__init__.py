@@ -4,7 +4,3 @@
 and `split` turns any NNX module into a pure function. `examination` traces that function once to learn what the model
 does, and `substitution` exchanges its convolutions and poolings for faster ones.
 """
-
-from ddjax.models.flax.tracers import repair_array_test
-
-repair_array_test()

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 from flax import linen, nnx
 
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.models.parameters import by_name
 
@@ -87,7 +88,7 @@ def read_convention(function: Callable, skipped: int = 0) -> Convention:
     Raises:
       InputError: the function needs an argument that is neither the inputs, nor a flag, nor a key.
     """
-    declared = [*inspect.signature(function).parameters.items()][skipped:]
+    declared = [*read_signature(function).parameters.items()][skipped:]
     parameters = {
         name: parameter
         for name, parameter in declared
@@ -125,7 +126,7 @@ def find_flag_fields(record: Any) -> list[str]:
     if not dataclasses.is_dataclass(record) or isinstance(record, type | nnx.Module):
         return []
     is_module = isinstance(record, linen.Module) and callable(record)
-    arguments = inspect.signature(record.__call__).parameters if is_module else {}  # type: ignore[operator]
+    arguments = read_signature(record.__call__).parameters if is_module else {}  # type: ignore[operator]
     names = []
     for field in dataclasses.fields(record):
         if not field.init or field.name == "parent":

@@ -1,7 +1,6 @@
 """Linen modules and pairs of functions `(init, apply)`, as NNX modules that hold their variables."""
 
 import functools
-import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -15,6 +14,7 @@ from ddjax.backend.unstable import (
     list_constants,
     open_program,
 )
+from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import (
     Convention,
@@ -137,7 +137,7 @@ def wrap_pair(init: Callable, apply: Callable) -> Functions:
     If the second parameter of `apply` is named `state`, the forms are `init(key, x) → (params, state)` and
     `apply(params, state, x) → (outputs, state)`.
     """
-    has_state = [*inspect.signature(apply).parameters][1] == "state"
+    has_state = [*read_signature(apply).parameters][1] == "state"
     convention = read_convention(apply, skipped=2 if has_state else 1)
 
     def initialize(key: jax.Array, x: jax.Array) -> PyTree:

@@ -159,7 +159,7 @@ def _find_changed_statistics(params: PyTree, module: nnx.Module) -> PyTree:
 
 
 def make_abstract_module(build: Callable[[nnx.Rngs], nnx.Module]) -> nnx.Module:
-    """Construct a module without computing its variables; older versions of `nnx.eval_shape` lose its plain arrays."""
+    """Construct a module without computing its variables; its plain arrays stay arrays."""
     definitions = []
 
     def construct() -> nnx.State:

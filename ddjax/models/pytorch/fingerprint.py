@@ -39,7 +39,7 @@ class _OpaqueError(Exception):
 class _Size(int):
     """Integer that is, or is computed from, a tensor size; each operation on it is added to a module's fingerprint."""
 
-    log: "_CallLog"
+    log: _CallLog
     number: int
 
 

@@ -126,7 +126,7 @@ class Network:
             checksum.update(np.ascontiguousarray(array).data)
         return checksum.hexdigest() if self.frozen else ""
 
-    def examined(self, example: jax.ShapeDtypeStruct) -> "Network":
+    def examined(self, example: jax.ShapeDtypeStruct) -> Network:
         """Trace the training and evaluation graphs, and return a copy of this object with `draws` set.
 
         `draws` says whether training uses random numbers. Raise `InputError` if a graph cannot run, or if evaluation

@@ -248,8 +248,6 @@ class _Comparison:
 def _compile_quickly(function: Callable) -> Callable:
     """Apply `jax.jit` with compiler optimizations turned off, which saves time for a function that runs only once."""
     options = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
-    if jax.__version__.startswith("0.10."):  # its older code generation is five times as fast; later versions lack it
-        options["xla_cpu_use_fusion_emitters"] = False
     return jax.jit(function, compiler_options=drop_unsupported_options(options))
 
 

@@ -84,7 +84,7 @@ def is_misread(config: Mapping[str, Any]) -> bool:
         if flags["dataset"].startswith("tfds:"):
             locate_dataset(flags["dataset"].removeprefix("tfds:"), flags["data_dir"], prepares=False)
         return is_read_differently(config, _restore_settings(config))
-    except (InputError, OSError):
+    except InputError, OSError:
         return False
 
 
@@ -118,7 +118,7 @@ def examine_dataset(config: Mapping[str, Any], has_defect: Callable[[Dataset], b
         return config["flags"]["dataset"] != "digits"
     try:
         return has_defect(load_device_dataset(_restore_settings(config)))
-    except (InputError, OSError):
+    except InputError, OSError:
         return True
 
 

@@ -38,7 +38,7 @@ def drop_class_thresholds(presets: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def rename_columns(table: "pd.DataFrame") -> "pd.DataFrame":
+def rename_columns(table: pd.DataFrame) -> pd.DataFrame:
     """Return a table of a sweep with today's names, in which earlier and new rows may have been concatenated."""
     import pandas as pd  # slow to import
 

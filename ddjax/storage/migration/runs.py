@@ -48,7 +48,7 @@ def load_stored_config(folder: Path) -> dict[str, Any]:
     """Return the record of a run as its version wrote it; empty if it is missing or damaged."""
     try:
         return {**json.loads((folder / CONFIG).read_text("utf-8"))}
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

@@ -140,7 +140,7 @@ print(os.environ.get("XLA_FLAGS"), options.count(bytes([128 + 3600 % 128, 3600 /
 @pytest.mark.slow
 def test_cores_wait_an_hour_for_each_other_but_the_environment_keeps_no_flag(launch):
     plain, configured = (launch([sys.executable, "-c", TIMEOUTS, mode]) for mode in ("plain", "configured"))
-    by_default = int(plain.communicate()[0].split()[1])  # in JAX 0.10, another option has the default 3,600
+    by_default = int(plain.communicate()[0].split()[1])
     output, errors = configured.communicate()
     assert output.split() == ["None", str(by_default + 3)], errors
 
