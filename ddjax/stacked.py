@@ -158,6 +158,14 @@ def tree_shapes(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), tree)
 
 
+def traced_shapes(tree: PyTree) -> PyTree:
+    """Return the shape of each leaf, and the dtype to which JAX converts it, such as float32 for NumPy's float64."""
+    return jax.tree.map(
+        lambda leaf: leaf.update(dtype=jax.dtypes.canonicalize_dtype(leaf.dtype, allow_extended_dtype=True)),
+        tree_shapes(tree),
+    )
+
+
 def stacked_bytes(x: PyTree) -> int:
     """Count the uncompressed bytes per device in a pytree whose leaves are arrays `[N, …]` or their shapes.
 

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 
 from ddjax.backend.muting import mute
-from ddjax.stacked import tree_shapes
+from ddjax.stacked import traced_shapes, tree_shapes
 
 
 def is_eager() -> bool:
@@ -28,7 +28,7 @@ def abstract_key() -> Any:
 def infer_shapes(function: Callable, *arguments: Any) -> Any:
     """Return the shapes of a function's results; the function is traced, or called if compilation is switched off."""
     if not is_eager():
-        return jax.eval_shape(function, *tree_shapes(arguments))
+        return jax.eval_shape(function, *traced_shapes(arguments))
     with mute_debugging():
         return tree_shapes(function(*arguments))
 

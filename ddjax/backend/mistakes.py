@@ -44,7 +44,7 @@ _ADVICE = {
     "are the first axis of each array; flatten_stacked from ddjax.stacked gives a matrix with a row per client",
     r"unsupported operand.*'(function|functools.partial)'": "this value is a function; the setting learning_rate is a "
     "schedule, so give the hook the parameter `round`, and call learning_rate(round)",
-    r"ZeroDivisionError: integer": "this divides by zero, as it does if an algorithm reads the reference set under "
+    r"ZeroDivisionError": "this divides by zero, as it does if an algorithm reads the reference set under "
     "--reference_dataset=none",
     r"immutable|item assignment": "JAX's arrays cannot be changed in place; write x = x.at[index].set(value)",
     r"has no attribute '?(detach|clone|numpy|cpu|to|float|unsqueeze|backward|norm|abs|pow|exp|log|softmax|clamp)\b"

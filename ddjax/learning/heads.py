@@ -56,7 +56,7 @@ class _HeadAccess:
     def __init__(self, learner: Learner, problem: Problem, width: int, algorithm: str):
         size = feature_width(learner, problem, algorithm)
         params = jax.eval_shape(learner.init, jax.random.key(0)).params
-        example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
+        example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), jax.dtypes.canonicalize_dtype(problem.x.dtype))
         named = by_name(params)
         layer = find_last_layer(open_program(jax.make_jaxpr(learner.outputs)(params, example)), [*named])
         classes = jax.eval_shape(learner.outputs, params, example).shape[-1]

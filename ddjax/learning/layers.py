@@ -56,7 +56,7 @@ def mark_last_layer(learner: Learner, problem: Problem, head: Collection[str] = 
     Raises:
       InputError: the model has no layer with one of the names in `head`.
     """
-    example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
+    example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), jax.dtypes.canonicalize_dtype(problem.x.dtype))
     params = jax.eval_shape(learner.init, jax.random.key(0)).params
     names = [*by_name(params)]
     marked = find_last_layer(open_program(jax.make_jaxpr(learner.outputs)(params, example)), names)

@@ -121,7 +121,7 @@ def test_linear_devices_reach_the_logistic_regression_of_scikit_learn(float64):
     population = make_learners(batch_size=0, optimizer=optax.chain(optax.add_decayed_weights(0.05), optax.sgd(0.2)))
     reached = linear_coefficients(last_state(dual(population), problem, 4000).devices)
     x, y, weights = pooled_examples(problem)
-    expected = LogisticRegression(C=1 / 0.05, fit_intercept=False, tol=1e-12, solver="newton-cg").fit(x, y, weights)
+    expected = LogisticRegression(alpha=0.05, fit_intercept=False, tol=1e-12, solver="newton-cg").fit(x, y, weights)
     close(reached, np.broadcast_to(expected.coef_.T, reached.shape), 1e-7)
 
 
@@ -134,7 +134,7 @@ def test_one_bit_per_logit_reaches_the_same_logistic_regression(size, float64):
     algorithm.check(problem)
     reached = linear_coefficients(last_state(algorithm, problem, 60_000 // min(size, 15)).devices)
     x, y, weights = pooled_examples(problem)
-    expected = LogisticRegression(C=1 / 0.05, fit_intercept=False, tol=1e-12, solver="newton-cg").fit(x, y, weights)
+    expected = LogisticRegression(alpha=0.05, fit_intercept=False, tol=1e-12, solver="newton-cg").fit(x, y, weights)
     close(reached, np.broadcast_to(expected.coef_.T, reached.shape), 1e-7)
     assert algorithm.message_bytes(problem).peer == {"difference": 8 + np.ceil(size * 3 / 8)}  # a scale, and the signs
 

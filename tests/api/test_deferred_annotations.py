@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING, NamedTuple
 
-import jax
 import numpy as np
 import pytest
 from flax import linen, nnx
@@ -41,13 +40,15 @@ class NnxNet(nnx.Module):
         return self.out(SCALE.factor * x)
 
 
-@ddjax.protocol(reference="none")
-def alone(state, net: ProtocolOperations) -> None:
-    net.train()
-
-
 @pytest.mark.parametrize("model", [LinenNet(), NnxNet], ids=["linen", "nnx"])
-def test_an_annotated_protocol_and_model_equal_local_training(model, tmp_path):
-    own = ddjax.train(**RUN, models=model, algorithm=alone, output_dir=tmp_path)
-    shipped = ddjax.train(**RUN, models=model, algorithm="local")
-    jax.tree.map(np.testing.assert_allclose, own.predict(X), shipped.predict(X))
+def test_annotations_of_a_protocol_change_nothing(model, tmp_path):
+    @ddjax.protocol(reference="none")
+    def annotated(state, net: ProtocolOperations) -> None:
+        net.train()
+
+    @ddjax.protocol(reference="none")
+    def plain(state, net):
+        net.train()
+
+    stored = ddjax.train(**RUN, models=model, algorithm=annotated, output_dir=tmp_path)
+    assert stored.predict(X).equals(ddjax.train(**RUN, models=model, algorithm=plain).predict(X))

@@ -110,7 +110,7 @@ def test_the_optimum_of_logistic_regression_is_that_of_scikit_learn_on_all_examp
     result = study(
         dataset=(x, y), algorithm=["fedavg", "scaffold"], learning_rate=0.2, rounds=200, precision="float64", **settings
     )
-    expected = LogisticRegression(C=1 / 8, fit_intercept=False, tol=1e-12).fit(x, y).coef_
+    expected = LogisticRegression(alpha=8, fit_intercept=False, tol=1e-12).fit(x, y).coef_
     np.testing.assert_allclose(result.runs["initial_distance"], np.linalg.norm(expected), rtol=1e-6)
     fedavg, scaffold = result.curves.query("round == 200")["distance_to_optimum"]
     assert scaffold < 1e-9 < 1e-2 < fedavg

@@ -18,7 +18,7 @@ from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import locate_equation
 from ddjax.backend.unstable import JaxprEqn, Var, is_literal, open_program
 from ddjax.errors import InputError
-from ddjax.stacked import tree_shapes
+from ddjax.stacked import traced_shapes, tree_shapes
 from ddjax.types import Problem, PyTree
 
 Scope = tuple[tuple, ...]  # the nested branches and loops in which an operation stands
@@ -288,7 +288,7 @@ class Graph:
 def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Any, Any]:
     """Return the program and the shapes of a function; in a debugger, a function that needs values has no program."""
     # A problem that is still on the host may have arrays of float64.
-    shapes = jax.tree.map(lambda x: x.update(dtype=jax.dtypes.canonicalize_dtype(x.dtype)), tree_shapes(arguments))
+    shapes = traced_shapes(arguments)
     with mute_debugging():
         is_debugging = is_eager()
         try:

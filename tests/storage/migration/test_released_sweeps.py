@@ -198,6 +198,7 @@ def test_results_with_an_error_share_no_mean_with_right_ones(tmp_path, monkeypat
     assert sorted(found.cells.groupby("curve").size()) == [1, 3]
 
 
+@pytest.mark.usefixtures("optimized")  # like the twin, because this learning rate amplifies rounding errors
 def test_a_half_finished_sweep_keeps_its_constant_weight(tmp_path, monkeypatch):
     out = copied("ba6f7c06", "sweeps/sgd", tmp_path)
     monkeypatch.chdir(tmp_path)
