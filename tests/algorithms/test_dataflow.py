@@ -10,20 +10,12 @@ from ddjax.algorithms.methods.algorithm import Method, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.experiments import build
 from ddjax.learning import LossTerm
-from ddjax.registry import atomic_registration
 from ddjax.stacked import replicate_tree
 
 N, P = 4, 6
 SMALL = {"models": "linear", "devices": N, "rounds": 2, "host_devices": 1}
 SMALL |= {"examples_per_device": 20, "reference_size": 32}
 W = np.full((N, N), 1 / N)
-
-
-@pytest.fixture(autouse=True)
-def _forget_registrations():
-    with pytest.raises(GeneratorExit), atomic_registration():  # noqa: PT012
-        yield
-        raise GeneratorExit
 
 
 def depends_on_others(function):

@@ -12,7 +12,6 @@ from ddjax.algorithms.methods.algorithm import Method, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.experiments import build
 from ddjax.learning import LossTerm
-from ddjax.registry import atomic_registration
 from ddjax.stacked import add, norms, subtract
 
 N, P = 6, 8
@@ -20,13 +19,6 @@ SMALL = {"models": "linear", "devices": N, "rounds": 2, "host_devices": 1}
 SMALL |= {"examples_per_device": 20, "reference_size": 32}
 ROWS = np.arange(N)
 REFUSAL = r"test_free_messages.py, line \d+.*(without a message|have not sent|only the server)"
-
-
-@pytest.fixture(autouse=True)
-def _forget_registrations():
-    with pytest.raises(GeneratorExit), atomic_registration():  # noqa: PT012
-        yield
-        raise GeneratorExit
 
 
 def keep_top(g):

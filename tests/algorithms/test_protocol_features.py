@@ -14,19 +14,11 @@ from ddjax.algorithms.methods.operations import Operations
 from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.experiments import build
 from ddjax.learning import LossTerm
-from ddjax.registry import atomic_registration
 
 N = 4
 SMALL = {"models": "linear", "devices": N, "rounds": 3, "eval_every": 3, "host_devices": 1, "seed": 1}
 SMALL |= {"examples_per_device": 20, "reference_size": 32, "batch_size": 8, "learning_rate": 0.1}
 FORWARD = 2 * 64 * 10  # FLOPs of the linear model on one digit; its training step takes twice as many
-
-
-@pytest.fixture(autouse=True)
-def _forget_registrations():
-    with pytest.raises(GeneratorExit), atomic_registration():  # noqa: PT012
-        yield
-        raise GeneratorExit
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ import pytest
 import ddjax
 from ddjax.hashing.identity import identify
 from ddjax.mixing import COMPRESSORS, compression
-from ddjax.registry import atomic_registration
 
 SMALL = {"models": "linear", "devices": 4, "eval_every": 1, "host_devices": 1, "verbose": False}
 SOURCE = '''
@@ -26,13 +25,6 @@ def mine(state, net, sharpen=False):
 HARMLESS = SOURCE.replace("the mean", "it").replace(
     "net.average(net.predict())", "net.predict(); mean = net.average(mean)"
 )
-
-
-@pytest.fixture(autouse=True)
-def _forget_registrations():
-    with pytest.raises(GeneratorExit), atomic_registration():  # noqa: PT012
-        yield
-        raise GeneratorExit
 
 
 def define(source):
