@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from tqdm import tqdm
 
 from ddjax import data
+from ddjax.backend.bars import Bar
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.data.preprocessing.pretrained import (
     FeatureExtractor,
@@ -183,7 +183,7 @@ class _Progress:
 
     def __init__(self, total: int, model: str):
         self._model = model
-        self._bar = tqdm(desc=model, total=total, unit=" examples", disable=not sys.stderr.isatty(), dynamic_ncols=True)
+        self._bar = Bar(desc=model, total=total, unit=" examples", disable=not sys.stderr.isatty(), dynamic_ncols=True)
         self._total = total
         self._count = 0
         self._start = time.monotonic()

@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import pandas as pd
-from tqdm import tqdm
 
+from ddjax.backend.bars import Bar
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import CommandLine, run_with_flags
 from ddjax.errors import InputError
@@ -53,7 +53,7 @@ class _Console(Reporter):
         print(text, flush=True)
 
     def warn(self, text: str) -> None:
-        tqdm.write(f"{message_prefix(self.name)}: {text}", file=sys.stderr)  # above the progress bar, if there is one
+        Bar.write(f"{message_prefix(self.name)}: {text}", file=sys.stderr)  # above the progress bar, if there is one
 
     def defer_interrupts(self) -> contextlib.AbstractContextManager[Callable[[], bool]]:
         return signals.defer_signals()

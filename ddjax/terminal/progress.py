@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, TextIO
 
 import jax
-from tqdm import tqdm
 
+from ddjax.backend.bars import Bar
 from ddjax.backend.waits import observe_waits
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.simulation import Evaluation, Progress
@@ -26,7 +26,7 @@ _WARM_UP = 0.5  # seconds of training that do not count for the rate
 def open_progress_bar(hidden: bool = False, **options: Any) -> Any:
     """Open a tqdm bar with the given `options`; the bar is shown only in a terminal or a notebook."""
     in_notebook = "ipykernel" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel")
-    kind: Any = tqdm
+    kind: Any = Bar
     if in_notebook and importlib.util.find_spec("ipywidgets"):
         kind = importlib.import_module("tqdm.notebook").tqdm
     watched = in_notebook or (options.get("file") or sys.stderr).isatty()

@@ -22,11 +22,11 @@ def map_in_parallel[T](function: Callable[[Any], T], parts: Sequence[Any], rows:
 
 def map_files[T](decode: Callable[[Any], T], files: Any, activity: str, threads: int = 0) -> Generator[T]:
     """Yield `decode(file)` for each file, in order; by default, there is a thread for each core."""
-    from tqdm import tqdm
+    from ddjax.backend.bars import Bar
 
     threads = threads or host.available_cores()
     results = map(decode, files) if threads == 1 else _map_in_threads(decode, files, threads)
-    yield from tqdm(results, activity, len(files), leave=False, unit=" files", disable=None, delay=1)
+    yield from Bar(results, activity, len(files), leave=False, unit=" files", disable=None, delay=1)
 
 
 def _map_in_threads[T](decode: Callable[[Any], T], files: Any, threads: int) -> Iterator[T]:

@@ -385,7 +385,7 @@ class Preprocessing(NamedTuple):
         self, extractor: FeatureExtractor, examples: Examples | Table, options: ReadOptions
     ) -> Encoded:
         """Compute the features of raw texts, images, audio or rows of numbers."""
-        from tqdm import tqdm
+        from ddjax.backend.bars import Bar
 
         raw = self.raw
         kind = extractor.kind
@@ -411,7 +411,7 @@ class Preprocessing(NamedTuple):
                 x = decode_utf8(x, arrays.path).tolist()
             elif channels_first(x.shape):
                 x = np.moveaxis(x, 1, -1)
-        with tqdm(total=len(encoders) * len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
+        with Bar(total=len(encoders) * len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
             parts = [compute_features(encoder.load_model(), kind, encoder.scale, x, bar.update) for encoder in encoders]
         return Encoded(np.hstack(parts), notes, used)
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from tqdm import tqdm
 
+from ddjax.backend.bars import Bar
 from ddjax.data.dataset import Dataset
 from ddjax.data.load import load_dataset
 from ddjax.data.owners import sort_owners
@@ -333,7 +333,7 @@ def _decode_images(file: Path, column: str) -> np.ndarray:
         return np.load(decoded)
     images = _read_parquet(file, [column])[column]
     contents = (content for chunk in images.chunks for content in chunk.field("bytes").to_pylist())
-    bar = tqdm(contents, "decoding images", len(images), leave=False, disable=None, delay=1)
+    bar = Bar(contents, "decoding images", len(images), leave=False, disable=None, delay=1)
     pixels = np.stack([np.asarray(Image.open(io.BytesIO(content))) for content in bar])
     partial_file = decoded.with_name(f".{uuid.uuid4().hex}.npy")  # other processes may be decoding, too
     with contextlib.suppress(OSError):  # a full or read-only cache only costs time

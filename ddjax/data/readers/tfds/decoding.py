@@ -83,11 +83,12 @@ def read_features(
       InputError: a shard is missing or damaged.
     """
     from google.protobuf.message import DecodeError
-    from tqdm import tqdm
+
+    from ddjax.backend.bars import Bar
 
     parts: dict[str, list[np.ndarray]] = {name: [] for name in features}
     total = sum(count for _, count in split.shards)
-    with tqdm(total=total, desc="reading", unit=" examples", leave=False, disable=None, delay=1) as bar:
+    with Bar(total=total, desc="reading", unit=" examples", leave=False, disable=None, delay=1) as bar:
         for shard, count in split.shards:
             records = read_records(shard, count, file_format)
             while batch := [*itertools.islice(records, _CHUNK)]:

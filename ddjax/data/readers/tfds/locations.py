@@ -113,14 +113,14 @@ def _make_builder(root: Path, name: str, version: str) -> Any:
 
 
 def _download_and_prepare(builder: Any, root: Path) -> None:
-    from tqdm import tqdm
+    from ddjax.backend.bars import Bar
 
     sizes = {url: int(info.size) for url, info in (builder.url_infos or {}).items()}
     downloaded = {file.stat().st_size for pattern in ("*", "*/*") for file in (root / "downloads").glob(pattern)}
     if sizes and downloaded.isdisjoint(sizes.values()):
         _check_network([*sizes])
-    size = f"up to {tqdm.format_sizeof(sum(sizes.values()), 'B')}" if sizes else "of unknown size"
-    tqdm.write(f"preparing tfds:{builder.info.full_name} in {root}; its download is {size}", sys.stderr)
+    size = f"up to {Bar.format_sizeof(sum(sizes.values()), 'B')}" if sizes else "of unknown size"
+    Bar.write(f"preparing tfds:{builder.info.full_name} in {root}; its download is {size}", sys.stderr)
     if importlib.util.find_spec("tensorflow"):
         _keep_tensorflow_off_gpus()
         file_format = "tfrecord"  # the only format that `tfds.load` reads
