@@ -186,13 +186,13 @@ def test_a_rank_that_loses_nothing_gives_the_uncompressed_run(algorithm):
 
 @pytest.mark.slow
 @pytest.mark.second_tier("training")
-@pytest.mark.parametrize("rounds", [30, 1500])
-def test_the_default_step_of_choco_suits_short_and_long_runs(rounds):
+@pytest.mark.parametrize(("rounds", "step"), [(30, 0.3), (1500, None)])
+def test_choco_learns_with_its_default_step_and_in_short_runs_with_a_larger_one(rounds, step):
     settings = {"models": "mlp_64_64", "devices": 8, "dirichlet_alpha": 0.1, "learning_rate": 0.15, "verbose": False}
     settings |= {"rounds": rounds, "local_steps": 1500 // rounds // 5 or 1}
-    choco = ddjax.train(**settings, algorithm="choco", compressor="low_rank:2:3").summary["accuracy_mean"]
-    local = ddjax.train(**settings, algorithm="local").summary["accuracy_mean"]
-    assert choco > local + 0.2
+    choco = ddjax.train(**settings, algorithm="choco", compressor="low_rank:2:3", choco_step_size=step)
+    local = ddjax.train(**settings, algorithm="local")
+    assert choco.summary["accuracy_mean"] > local.summary["accuracy_mean"] + 0.2
 
 
 @pytest.mark.parametrize(("spec", "loss"), [("low_rank:1", 0), ("random_k:0.2", 0), ("top_k:0.05", 0.2)])

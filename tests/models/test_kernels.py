@@ -266,7 +266,7 @@ def test_without_a_compiler_a_run_says_so_and_uses_plain_jax(tmp_path):
     flags = "--models=cnn", "--devices=2", "--rounds=1", "--algorithm=local", "--host_devices=1"
     done = run_program(["-m", "ddjax", "train", *flags, f"--output_dir={tmp_path}"], CXX="missing-compiler")
     assert done.returncode == 0, done.stderr
-    assert "convolutions as matrix multiplications, because there is no C++ compiler" in done.stdout
+    assert "convolutions are slow, because there is no C++ compiler" in done.stdout
 
 
 @pytest.mark.second_tier("training")

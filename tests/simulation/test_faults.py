@@ -215,7 +215,9 @@ def test_participation_draws_the_devices_of_fedavg():
     server = run(ddjax.fedavg(population, fraction=0.5), on(ring))[0][-1]
     close(run(ddjax.fedavg(population), on(Faulty(ring, participation=0.5)))[0][-1], server)
     settings = plain_record(algorithm="fedavg", participation=0.3)
-    assert (settings.sampled_fraction, settings.participation) == (0.3, 1)
+    assert settings.sampled_fraction == 0.3
+    network = build(Settings(algorithm="fedavg", participation=0.3, models="linear", devices=4)).problem.network
+    assert not isinstance(network, Faulty)  # which would drop devices a second time
 
 
 # What mixing keeps.
