@@ -91,6 +91,7 @@ VARIATIONS = {
     "training_rates": ("2:2", {}),
     "link_rates": ("2:2", {}),
     "clock": ("lan", {}),
+    "draws_per_example": (2, {"reference_batch_size": 4}),  # a batch of all examples has no window
     "byzantine": ("flip:0.25", {}),
     "mixing": ("median", {}),
     "parameter_mixing": ("median", {"parameters_every": 1}),
