@@ -1,4 +1,4 @@
-"""The signatures of functions, and the record of the call that has built a component, by which stored runs know it.
+"""Function signatures, and the recorded calls by which stored runs recognize their components.
 
 A hash of the component itself would depend on how ddjax's functions name their variables.
 """

@@ -62,9 +62,9 @@ REFUSED = {
 # Runs that reports mark, because only the code of their rules shows that no correction concerns them.
 DOUBTFUL = "66b13f7c/two_arrays", "66b13f7c/two_arrays_server", "1de73b06/gathers"
 TWINS = {"killed": "dsgd", "interrupted": "dsgd"}
-# In round 22, a value lies on a threshold of the quantizer, so its last bit decides between two courses of this run.
-# The twin took one course. These are the last disagreements that the released code gives in the other.
-OTHER_COURSE = {"66b13f7c/two_arrays": [0.00299626, 0.00207574]}
+# In round 22, a value lies on a threshold of the quantizer, so its last bit decides between two trajectories.
+# The twin follows one. These are the last two disagreements that the released code gives on the other.
+OTHER_TRAJECTORY = {"66b13f7c/two_arrays": [0.00299626, 0.00207574]}
 
 
 def list_runs():
@@ -181,8 +181,8 @@ def test_a_run_continues_like_its_twin_or_is_refused(tmp_path, monkeypatch, run)
     resumed = resume().metrics
     twin = pd.read_csv(unpacked(commit) / f"undisturbed/{TWINS.get(name, name)}.csv")
     assert resumed[["round", "bytes_sent_total"]].equals(twin[["round", "bytes_sent_total"]])
-    if run in OTHER_COURSE and np.isclose(resumed["disagreement"].iloc[-2], OTHER_COURSE[run][0], rtol=1e-3):
-        twin.loc[twin.index[-2:], "disagreement"] = OTHER_COURSE[run]
+    if run in OTHER_TRAJECTORY and np.isclose(resumed["disagreement"].iloc[-2], OTHER_TRAJECTORY[run][0], rtol=1e-3):
+        twin.loc[twin.index[-2:], "disagreement"] = OTHER_TRAJECTORY[run]
     for column in ("loss", "disagreement"):
         np.testing.assert_allclose(resumed[column], twin[column], rtol=1e-3, atol=1e-6, err_msg=column)
     assert (read_config(folder)["format"], read_config(folder)["revision"]) == (FORMAT, REVISION)
