@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from ddjax.backend.unstable import Jaxpr, is_literal, open_program
+from ddjax.backend.unstable import Jaxpr, is_literal
 
 _PRODUCTS = {"dot_general", "conv_general_dilated"}
 _REARRANGING = {"reshape", "squeeze", "transpose", "broadcast_in_dim", "convert_element_type", "copy", "slice"}
@@ -27,7 +27,6 @@ def _inline_calls(program: Jaxpr, inputs: Sequence[Any], outputs: list[Any], sco
 
     for place, step in enumerate(program.eqns):
         called = step.params.get("call_jaxpr", step.params.get("jaxpr"))
-        called = called and open_program(called)
         operands = [*map(key, step.invars)]
         if called is None or step.primitive.name == "scan" or len(called.invars) != len(operands):
             yield _Operation(step.primitive.name, operands, [*map(key, step.outvars)])

@@ -5,7 +5,7 @@ import math
 import operator
 from collections.abc import Callable, Sequence
 from functools import partial, reduce
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -63,19 +63,6 @@ from ddjax.types import Problem
 _SHORT = 10**7
 _EXAMINED = 16  # devices whose own models are compared with a target that the mean model has met
 Values = dict[str, np.ndarray]
-
-
-class StudyProgress(Protocol):
-    """Receiver of the progress of a study, such as a display in the console."""
-
-    def begin(self, cell: SweepRun) -> None:
-        """Report that a run is being built and compiled."""
-
-    def train(self, cell: SweepRun) -> None:
-        """Report that a run starts to train."""
-
-    def end(self, cell: SweepRun, result: str, ran: bool) -> None:
-        """Report that a run has ended, with a short `result`; `ran` says whether it completed all its rounds."""
 
 
 class Measured(NamedTuple):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from ddjax.backend.unstable import Jaxpr, JaxprEqn, is_literal, list_inner_programs, open_program
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, is_literal, list_inner_programs
 
 _NOBODY = -1  # the owner of a public slice
 _FIRST_EXAMPLE = 2**40  # in the pooled private data, each example counts as an owner of its own
@@ -159,10 +159,10 @@ def _follow_call(equation: JaxprEqn, inputs: list[Any]) -> list[Any]:
         results = [_follow_program(program, inputs[1:]) for program in programs]
         return [merge_owners(inputs[0], *sides) for sides in zip(*results, strict=True)]
     if name == "while":
-        body = open_program(equation.params["body_jaxpr"])
+        body = equation.params["body_jaxpr"]
         split = equation.params["cond_nconsts"]
         results = _follow_loop(body, inputs[split:], len(body.outvars), 0)
-        test = open_program(equation.params["cond_jaxpr"])
+        test = equation.params["cond_jaxpr"]
         (condition,) = _follow_program(test, [*inputs[:split], *results])
         if condition and _shape(test.outvars[0]):  # one for each row of a vmap
             condition = condition.forget()
