@@ -165,6 +165,7 @@ class Display:
         self._evaluated = start
         self.waits = WaitDisplay()
         self._said = time.monotonic()
+        self._has_printed = False
 
     def _describe(self) -> str:
         age = "" if self._evaluated == self._round else f" (last evaluated in round {self._evaluated:,})"
@@ -180,17 +181,23 @@ class Display:
         self._pace.follow(progress)
         advanced = progress.round > self._round
         self._round = progress.round
-        self._bar.set_postfix_str(text := self._describe(), refresh=False)
+        self._bar.set_postfix_str(self._describe(), refresh=False)
         self._bar.update(progress.round - self._bar.n)
         if self._bar.disable and jax.process_index() == 0 and advanced and time.monotonic() - self._said > _SAY_EVERY:
-            self._said = self.waits.said = time.monotonic()
-            print(f"round {progress.round:,}/{self._rounds:,}: {text}", file=sys.stderr)
+            self._print_line()
+
+    def _print_line(self) -> None:
+        self._said = self.waits.said = time.monotonic()
+        self._has_printed = True
+        print(f"round {self._round:,}/{self._rounds:,}: {self._describe()}", file=sys.stderr)
 
     def evaluation(self, latest: Evaluation) -> None:
         """Show the scores of the latest evaluation."""
         self._scores = summarize_evaluation(latest)
         self._evaluated = latest.round
         self._bar.set_postfix_str(self._describe())
+        if self._has_printed and latest.round == self._rounds:  # otherwise, a log would end with an earlier score
+            self._print_line()
 
     def close(self) -> None:
         """Close the display, and leave its last state on the screen."""

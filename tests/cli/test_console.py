@@ -381,6 +381,17 @@ def test_a_line_between_evaluations_names_the_round_of_its_score(monkeypatch, ca
     ]
 
 
+def test_a_log_with_progress_lines_ends_with_the_final_score(monkeypatch, capsys):
+    monkeypatch.setattr("ddjax.terminal.progress._SAY_EVERY", -1)
+    monkeypatch.setattr("ddjax.terminal.progress.summarize_evaluation", lambda latest: f"accuracy {latest.score}")
+    bar = Bar(2, 0)
+    bar.evaluation(SimpleNamespace(round=0, score=0.1))
+    for number in range(3):
+        bar.progress(Progress(number, 0.0, 9.0))
+    bar.evaluation(SimpleNamespace(round=2, score=0.9))
+    assert capsys.readouterr().err.splitlines()[-1] == "round 2/2: accuracy 0.9"
+
+
 @pytest.mark.parametrize("in_terminal", [False, True])
 def test_a_long_wait_is_shown_until_it_ends(in_terminal, monkeypatch):
     screen, before = terminal(monkeypatch), set(threading.enumerate())
