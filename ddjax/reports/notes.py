@@ -160,15 +160,24 @@ def _list_values(runs: pd.DataFrame, name: str, stated: Sequence[str]) -> str:
     named = [cause for cause in stated if cause == "algorithm" or len({*runs.get(cause, ())}) > 1]
     options = [[cause] for cause in named if runs[cause].all()]
     causes = next((causes for causes in (*options, named) if is_determined_by(runs, name, causes)), [])
+    numbers = pd.to_numeric(runs[name], errors="coerce")
+    if not causes and numbers.notna().all() and numbers.nunique() > _MOST_DETAILED:
+        return f"between {_round_number(numbers.min())} and {_round_number(numbers.max())}"
     texts = []
     for value, members in runs.groupby(name, sort=False):
-        text = short_title(runs, name, value)
+        is_fraction = pd.to_numeric(value, errors="coerce") % 1 > 0
+        text = short_title(runs, name, _round_number(float(value)) if is_fraction else value)
         titles = [
             ", ".join(setting_title(runs, cause, row[cause]) for cause in causes if row[cause])
             for row in members[causes].drop_duplicates().to_dict("records")
         ]
         texts.append(f"{text} for {join_with_and(titles)}" if any(titles) else text)
     return ("; " if causes else ", ").join(texts)
+
+
+def _round_number(number: float) -> str:
+    """Format a whole number in full, and any other number with four significant digits."""
+    return f"{number:.4g}" if number % 1 else f"{number:.0f}"
 
 
 def _describe_weight_rules(runs: pd.DataFrame) -> list[str]:

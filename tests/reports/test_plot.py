@@ -447,3 +447,12 @@ def test_a_caption_only_names_a_setting_whose_values_would_fill_lines():
 
     assert "also differ in learning rate (1 for D-SGD" in caption([4, 8])
     assert "also differ in learning rate." in caption([4, 8, 16, 32])
+
+
+def test_a_caption_rounds_values_and_gives_the_range_of_those_that_vary_with_the_seed():
+    table = tabulate(algorithm=["dsgd"], devices=[3, 7])
+    table["learning_rate"] = 1 / table["devices"]
+    assert "learning rate (0.3333 for N = 3; 0.1429 for N = 7)" in ddjax.plot(table, x="devices").caption
+    table["learning_rate"] = (1 + table["seed"].rank(method="dense").clip(upper=2)) / table["devices"]
+    table["automatic_settings"] = "learning_rate"
+    assert "learning rate (between 0.2857 and 1)" in ddjax.plot(table, x="devices").caption
