@@ -214,6 +214,7 @@ def test_files_are_downloaded_once(tmp_path, monkeypatch, caplog):
             constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}"
         )
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", constants.DEFAULT_ETAG_TIMEOUT)  # not the machine's limit
         try:
             assert_arrays(ddjax.load_dataset("mnist", data_dir="mine"), "mnist")
             assert requests.count("GET") == 2
