@@ -90,7 +90,7 @@ def test_giving_the_derived_values_repeats_a_run_exactly(algorithm, changes):
     assert dict(second.settings.list_used()) == dict(used)
     last, repeated = first.run()[-1], second.run()[-1]
     np.testing.assert_array_equal(last.score, repeated.score)
-    assert (last.loss, last.bytes.total) == (repeated.loss, repeated.bytes.total)
+    np.testing.assert_equal((last.loss, last.bytes.total), (repeated.loss, repeated.bytes.total))  # NaN without steps
 
 
 @pytest.mark.parametrize("algorithm", sample(ALL, quick=3, slow=6))
