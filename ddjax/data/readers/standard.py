@@ -284,8 +284,10 @@ def _download(name: str, repository: str, file: str, request: ReadOptions, remed
     connected = False
     try:
         # A single request fails at once without a network, whereas the download logs retries for half a minute.
+        url = huggingface_hub.hf_hub_url(repository, file, **options)
+        timeout = huggingface_hub.constants.HF_HUB_ETAG_TIMEOUT  # the default of the argument is fixed at import
         try:
-            huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(repository, file, **options))
+            huggingface_hub.get_hf_file_metadata(url, timeout=timeout)
         except huggingface_hub.errors.HfHubHTTPError as error:
             if error.response.status_code != 429 and error.response.status_code < 500:  # the download retries those
                 raise
