@@ -47,7 +47,7 @@ class ParsedColumn(NamedTuple):
         interpretations; `None` if no date is ambiguous.
       form: format of the values, if they are not plain numbers. For dates, it is a `strptime` format or `ISO8601`. For
         times, and for numbers with a unit, it is the value 0 in that format, such as `0 kg`.
-      texts: the texts, if that is the `kind`.
+      texts: the texts, if that is the `kind`, or if a column that `is_written` has words among its first cells.
       is_written: whether the numbers were read from texts, whose meaning may depend on the other columns.
       sentinels: the numbers that `clean_columns` has made missing.
     """
@@ -202,6 +202,10 @@ def _read_written(table: Table, name: str) -> ParsedColumn:
     may_be_dates = all(map(_DIGITS.fullmatch, present)) if numbers.mostly else _list_date_forms(present)
     if may_be_dates and (dates := _read_dates(name, table.encode(name))):
         return dates
+    has_words = (numbers.strange != numbers.like).any()
+    if has_words:
+        texts = table.encode(name)
+        return ParsedColumn("numbers", read_numbers(texts.distinct).take(texts.codes), texts=texts, is_written=True)
     return ParsedColumn("numbers", read_number_column(_as_strings(table, name), numbers), is_written=True)
 
 
@@ -220,7 +224,8 @@ def _complete(table: Table, name: str, column: ParsedColumn, signs: set[str]) ->
         return ParsedColumn.from_texts(table.encode(name))
     if not numbers.strange.any():
         return ParsedColumn("numbers", numbers, note)
-    return _read_quantities(name, table.encode(name), numbers, signs)
+    texts = column.texts if column.texts.distinct else table.encode(name)
+    return _read_quantities(name, texts, numbers, signs)
 
 
 def _list_date_forms(texts: Sequence[str]) -> list[str]:
@@ -316,7 +321,8 @@ def _matches_format(text: str, form: str) -> bool:
 
 def _read_quantities(name: str, texts: Texts, numbers: Numbers, signs: set[str]) -> ParsedColumn:
     """Read a column as times, or as numbers with a common unit; if that fails, keep it as texts or plain numbers."""
-    is_present = np.bincount(texts.codes[~numbers.missing], minlength=len(texts.distinct)) > 0
+    is_present = np.zeros(len(texts.distinct), bool)
+    is_present[texts.codes] = ~numbers.missing
     present = [*itertools.compress(texts.distinct, is_present)]
     parts: dict[str, Any] = dict(zip(present, itertools.takewhile(bool, map(_parse_quantity, present)), strict=False))
     if len(parts) == len(present) and len({part[1] for part in parts.values() if part}) == 1:
