@@ -121,7 +121,11 @@ def test_a_run_opens_without_a_change_and_has_its_models(tmp_path, run):
     loaded = ddjax.load_run(folder, list_code(commit, name, folder).get("include", ()))
     flags = read_config(folder)["flags"]
     assert loaded.metrics.equals(pd.read_csv(folder / "metrics.csv"))
-    assert len(loaded.models) == flags["devices"] - bool(flags.get("liars") and flags["algorithm"] != "fedavg")
+    if read_config(folder).get("revision") == REVISION and not (folder / "summary.json").exists():
+        with pytest.raises(ddjax.InputError, match=r"not complete; continue with .* --resume"):
+            len(loaded.models)
+    else:
+        assert len(loaded.models) == flags["devices"] - bool(flags.get("liars") and flags["algorithm"] != "fedavg")
     stored = unpacked(commit) / f"predictions/{name}.csv"
     if stored.exists() and (folder / "models").exists():
         then = pd.read_csv(stored)

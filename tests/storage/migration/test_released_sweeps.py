@@ -124,6 +124,15 @@ def test_a_regression_of_0_13_without_a_finished_run_keeps_its_names_and_its_lim
     assert_equal_to_twin(out, "8e6817dc", "regression")
 
 
+@pytest.mark.slow
+def test_a_sweep_of_0_14_grows(tmp_path, monkeypatch):
+    out = copied("058a3b78", "sweeps/window", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
+    assert call(*command.split()[2:], "--seeds=3") == 0
+    assert_equal_to_twin(out, "058a3b78", "window")
+
+
 def test_the_tables_of_0_13_show_the_values_that_ran():
     regression, compressed = (
         read_source(unpacked("8e6817dc") / f"sweeps/{name}").results for name in ("regression", "named_graph")
