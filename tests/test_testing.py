@@ -11,12 +11,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
+from testlib.hardware import use_hardware
 from testlib.samples import sample
 from testlib.small import compressor, normalized
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
-from ddjax.backend import strategies
 from ddjax.learning import with_proxy
 from ddjax.learning.optimizers import build_server_optimizer
 from ddjax.mixing import MIXERS
@@ -116,7 +116,7 @@ ALIKE_MODELS |= {"resnet14", "resnet14_batch_norm", "resnet20", "resnet18", "res
 )
 def test_every_model_of_numbers_passes(name, monkeypatch):
     if name == "resnet8":  # `cnn` has the other form, in which uncompiled convolutions have many steps
-        monkeypatch.setattr(strategies, "choose_convolution_strategy", lambda platform: "native")
+        use_hardware(monkeypatch, convolution="native")
     check_model(name, (8, 8))
 
 

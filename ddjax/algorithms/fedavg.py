@@ -336,6 +336,7 @@ class _Rounds:
             memory = select_devices(reached[ids], memory, clients.memory)
         return _Answers(clients, phase, sent, memory, reports)
 
+    @jax.named_scope("mixing")
     def _aggregate(self, turn: _Turn, answers: _Answers) -> tuple[PyTree, PyTree, Residuals, PyTree]:
         """Pass the uploads through compression, attacks, clipping, the robust rule and the hook, in this order.
 

@@ -12,7 +12,7 @@ from ddjax.api.translation import errors_in_keywords, read_keywords
 from ddjax.backend import sharding, unstable
 from ddjax.backend.derivatives import find_jumps
 from ddjax.backend.memo import hand_over_results
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment

@@ -1,1 +1,1 @@
-"""Where and how compiled JAX code runs: sharding, placement of data, host resources and execution strategies."""
+"""Where and how compiled JAX code runs: sharding, placement of data, host resources and the execution plan."""

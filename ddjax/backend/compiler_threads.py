@@ -15,7 +15,7 @@ from contextvars import ContextVar
 
 import jax
 
-from ddjax.backend import sharding
+from ddjax.backend.accelerators import find_platform
 from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.host import available_cores, available_host_memory
 
@@ -102,7 +102,7 @@ def spans_gpus(mesh: jax.sharding.Mesh) -> bool:
 
     XLA allocates on a GPU while it compiles, which can deadlock while NCCL kernels run (jax-ml/jax#11637).
     """
-    return mesh.size > 1 and sharding.mesh_platform(mesh) == "gpu"
+    return mesh.size > 1 and find_platform(mesh) == "gpu"
 
 
 def can_compile_beside(mesh: jax.sharding.Mesh) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.purposes import is_tracing_for
 from ddjax.backend.unstable import is_literal, list_constants, list_inner_programs, open_program
 from ddjax.types import PyTree
 

@@ -1,6 +1,5 @@
 """Fallback to plain JAX if an optimization fails that reaches below JAX's stable interface."""
 
-import functools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -30,13 +29,3 @@ def passes_probe(optimization: str, probe: Callable[[], Any]) -> bool:
     if isinstance(error, Exception):
         report_fallback(optimization, error)
     return error is None
-
-
-def drop_unsupported_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the compiler options that the installed XLA accepts."""
-    return {name: value for name, value in options.items() if _accepts_option(name, value)}
-
-
-@functools.cache
-def _accepts_option(name: str, value: Any) -> bool:
-    return passes_probe(f"the compiler option {name}", lambda: jax.jit(lambda: None).lower().compile({name: value}))

@@ -14,24 +14,6 @@ def unpadded_bytes(shape: Any) -> int:
     return math.prod(shape.shape) * shape.dtype.itemsize
 
 
-def byte_counter_for(platform: str) -> Callable[[Any], int]:
-    """Return a function that counts the bytes that an array occupies on a platform.
-
-    A TPU pads the last two axes to whole tiles of 8 × 128. If padding would more than double the size of an array, the
-    compiler puts other axes last; the returned function then counts twice the unpadded size.
-    """
-
-    def tiled(shape: Any) -> int:
-        if len(shape.shape) < 2:
-            return unpadded_bytes(shape)
-        leading = shape.shape[:-2]
-        rows, columns = shape.shape[-2:]
-        filled = math.prod(leading) * (-(-rows // 8) * 8) * (-(-columns // 128) * 128) * shape.dtype.itemsize
-        return min(filled, 2 * unpadded_bytes(shape))
-
-    return tiled if platform == "tpu" else unpadded_bytes
-
-
 def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadded_bytes) -> int:
     """Estimate the peak memory of a program in bytes, without its inputs, summed over all shards.
 
@@ -42,7 +24,7 @@ def peak_bytes(jaxpr: Any, shards: int = 1, size: Callable[[Any], int] = unpadde
     Args:
       jaxpr: the traced JAX program.
       shards: number of shards on which the code inside `shard_map` runs.
-      size: function that counts the bytes of one array (see `byte_counter_for`).
+      size: function that counts the bytes of one array (see `ExecutionPlan.count_bytes`).
     """
     last: dict[Var, int] = {}
     for number, equation in enumerate(jaxpr.eqns):

@@ -17,6 +17,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from ddjax.backend.plan import current_plan
 from ddjax.types import PyTree
 
 AXIS = "devices"
@@ -54,16 +55,6 @@ def spans_shards() -> bool:
 def count_rows(tree: PyTree) -> int:
     """Return the length `N` of the leading axis of a pytree with leaves `[N, …]`."""
     return jax.tree.leaves(tree)[0].shape[0]
-
-
-def mesh_platform(mesh: Mesh | None = None) -> str:
-    """Return `cpu`, `gpu` or `tpu`: the platform of `mesh`, or by default of the mesh set with `jax.set_mesh`."""
-    if mesh is not None:
-        name = mesh.devices.flat[0].platform
-    else:
-        ambient = jax.sharding.get_abstract_mesh().abstract_device
-        name = ambient.platform if ambient else jax.default_backend()
-    return name if name in ("cpu", "tpu") else "gpu"
 
 
 def replicated_sharding(mesh: Mesh) -> NamedSharding:
@@ -285,8 +276,8 @@ def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared
       x: `[N, …]`.
     """
     shards = shard_count()
-    on_cpu = mesh_platform() == "cpu"
-    if shards == 1 and not on_cpu:  # on a GPU or TPU, flattening `x` to two axes would change its layout
+    is_cache_bound = current_plan().hardware.is_cache_bound
+    if shards == 1 and not is_cache_bound:  # on a GPU or TPU, flattening `x` to two axes would change its layout
         return function(shared, x)
     flat = x.reshape(len(x), -1)
     if shards == 1:
@@ -325,7 +316,7 @@ def map_column_shards(function: Callable[[PyTree, jax.Array], jax.Array], shared
         start = columns - remainder
         return jax.lax.dynamic_update_slice_in_dim(part, apply_at_once(shared, part[:, start:]), start, 1)
 
-    apply = apply_in_blocks if on_cpu else apply_at_once
+    apply = apply_in_blocks if is_cache_bound else apply_at_once
     mapped = jax.shard_map(apply, in_specs=(P(), P(AXIS)), out_specs=P(AXIS), check_vma=False)
     return mapped(shared, _pad_to_multiple(flat, 0, shards))[:rows].reshape(x.shape)
 

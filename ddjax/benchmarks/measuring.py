@@ -80,6 +80,7 @@ class _TimedBatch:
         start = time.perf_counter()
         self._done = self._done + rounds
         self._states, totals, ends = self._batch.advance(self._states, self._totals, self._done - rounds, self._done)
+        totals, ends = jax.device_get((totals, ends))
         jax.tree.map(lambda leaf: leaf[0], totals).check(ends[0])  # the run with the largest learning rate
         return time.perf_counter() - start
 

@@ -11,7 +11,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
+from ddjax.backend.precision import matmul_precision
 from ddjax.benchmarks import workloads
 from ddjax.benchmarks.compiled import HloModule
 from ddjax.benchmarks.launches import parse_launches
@@ -82,8 +83,10 @@ def plan_row(target: Target, case: Case) -> dict:
       InputError: the algorithm does not support the graph.
     """
     with tempfile.TemporaryDirectory() as folder:
-        _configure_compiler(target, case, folder)
-        planned = build_simulation(case, sharding.make_device_mesh(compile_only_devices(target)))
+        _configure_compiler(target, folder)
+        mesh = sharding.make_device_mesh(compile_only_devices(target))
+        jax.config.update("jax_default_matmul_precision", matmul_precision(case.precision, mesh))
+        planned = build_simulation(case, mesh)
         start = time.perf_counter()
         compiled = None
         refusal = None
@@ -115,12 +118,11 @@ def plan_row(target: Target, case: Case) -> dict:
     }
 
 
-def _configure_compiler(target: Target, case: Case, folder: str) -> None:
+def _configure_compiler(target: Target, folder: str) -> None:
     """Configure JAX to compile for `target` on a machine without such accelerators, and silence the compiler."""
     os.environ.update(compiler_environment(target, folder))
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_enable_compilation_cache", False)
-    jax.config.update("jax_default_matmul_precision", strategies.matmul_precision(target.platform, case.precision))
     execution.silence_stdout()
 
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
+from ddjax.backend.accelerators import describe_backend
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.experiments.construction import factory
@@ -70,7 +71,7 @@ class RoundTracer(NamedTuple):
         parameters, on which that code may branch.
         """
         shapes = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree.leaves_with_path(self.shapes)]
-        context: list[Any] = [__version__, jax.default_backend(), self.settings.precision]
+        context: list[Any] = [__version__, describe_backend()["backend"], self.settings.precision]
         context += [shapes, sorted(self.values)]
         try:
             fingerprint = compute_once((RoundTracer, ObjectKey(self.blueprint), str(shapes)), self._trace_any_values)

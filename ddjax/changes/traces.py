@@ -20,7 +20,7 @@ from flax import nnx
 from ddjax.backend.eager import abstract_key, mute_debugging
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import allow_rank_promotion
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.calls import read_signature
 from ddjax.changes.round_traces import IN_ROUND, RoundTracer
 from ddjax.data import DATASETS

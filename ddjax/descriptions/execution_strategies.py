@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from ddjax.backend import sharding
+from ddjax.backend.plan import follow_plan
 from ddjax.models import MODELS, micro_batch_for
 from ddjax.models.build import resolve_convolution
 from ddjax.models.kernels.operations import explain_broken
@@ -54,12 +54,11 @@ def model_strategy(
       micro_batch: requested micro-batch size; 0 chooses it automatically.
       convolution: requested strategy for convolutions; an empty string chooses it automatically.
     """
-    with jax.set_mesh(simulation.mesh):
+    with jax.set_mesh(simulation.mesh), follow_plan(simulation.plan):
         examples = micro_batch or micro_batch_for(model, convolution)
-        platform = sharding.mesh_platform()
         convolution_strategy = resolve_convolution(convolution) if MODELS[model].convolutional else None
     devices = math.ceil(size / simulation.mesh.size)  # devices per accelerator
-    devices_at_a_time = min(chunk or devices, devices) if chunk or platform == "cpu" else None
+    devices_at_a_time = min(chunk or devices, devices) if chunk or not simulation.plan.memory else None
     return ModelStrategy(devices_at_a_time, examples or None, convolution_strategy)
 
 
@@ -91,11 +90,11 @@ def _mixing_strategy(simulation: Simulation, messages: PyTree) -> str | None:
     network = simulation.problem.network
     network = network.matrices if isinstance(network, Cycle) else network
     if isinstance(network, Dense):
-        with jax.set_mesh(simulation.mesh):
+        with jax.set_mesh(simulation.mesh), follow_plan(simulation.plan):
             return network.picked
     if not isinstance(network, Links):
         return None
-    with jax.set_mesh(simulation.mesh):
+    with jax.set_mesh(simulation.mesh), follow_plan(simulation.plan):
         return "+".join(sorted({network.picked(leaf) for leaf in jax.tree.leaves(messages)}))
 
 
@@ -106,7 +105,7 @@ def _format_strategies(simulation: Simulation, models: Sequence[tuple[str, Model
         devices = "as many devices as fit in memory" if form.devices is None else format_count(form.devices, "device")
         examples = f", in micro-batches of {format_count(form.examples, 'example')}" if form.examples else ""
         convolutions = f", with {_CONVOLUTIONS[form.convolution]}" if form.convolution else ""
-        if form.convolution == "products" and mesh.devices.flat[0].platform == "cpu" and (reason := explain_broken()):
+        if form.convolution == "products" and simulation.plan.hardware.has_kernels and (reason := explain_broken()):
             convolutions += f", because {reason}"
         parts.append(f"{name} trains {devices} at a time{examples}{convolutions}")
     if product:

@@ -9,6 +9,7 @@ import jax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.algorithms.consensus.rule import STEP_SIZE
 from ddjax.algorithms.registry import MIXING, SENDING
+from ddjax.backend.accelerators import describe_backend
 from ddjax.backend.host import available_cores
 from ddjax.backend.sharding import to_host
 from ddjax.data.dataset import INPUT_FIELDS
@@ -62,7 +63,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         f"{group.size} × {name} ({count:,} parameters)"
         for group, name, count in zip(experiment.population.groups, names, sizes, strict=True)
     )
-    backend = jax.default_backend().upper()
+    backend = describe_backend()["backend"].upper()
     yield (f"{settings.algorithm} on {settings.dataset}, {format_count(settings.rounds, 'round')}, on a {backend}")
     proxy = experiment.settings.proxy
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
@@ -230,7 +231,8 @@ def _describe_execution(experiment: Experiment) -> str:
     accelerator = mesh.devices.flat[0]
     text = f"{mesh.size} × {accelerator.device_kind}"
     convolves = any(MODELS[group.model].convolutional for group in device_groups(settings))
-    if convolves and accelerator.platform == "cpu" and not settings.convolution and (reason := explain_broken()):
+    wants_kernels = experiment.simulation.plan.hardware.has_kernels and not settings.convolution
+    if convolves and wants_kernels and (reason := explain_broken()):
         text += f"; convolutions are slow, because {reason}"
     cores = min(jax.device_count(), available_cores(), experiment.population.size)
     if mesh.size < cores and not (settings.host_devices or settings.debug):

@@ -35,8 +35,6 @@ class RunState:
         `run.rows[-1]["name"] = number` adds a column to the results.
       progress: rounds done, and seconds spent on them.
       folder: output folder of the run; `None` if it has none.
-      snapshot: state of the algorithm and its counts of messages. The next round reuses the memory of these arrays, so
-        copy any array that you want to keep. The snapshot is `None` in `on_start`, unless the run is resumed.
       evaluation: latest evaluation, with the score of each device. `None` in `on_start`, unless the run is resumed.
       summary: content of `summary.json`; empty until training has ended.
       finished: whether training and the final measurements after it (such as a membership-inference attack) have ended.
@@ -47,11 +45,25 @@ class RunState:
     rows: list[dict[str, Any]]
     progress: Progress
     folder: Path | None = None
-    snapshot: Snapshot = None  # type: ignore[assignment]
     evaluation: Evaluation = None  # type: ignore[assignment]
     summary: dict[str, Any] = dataclasses.field(default_factory=dict)
     finished: bool = False
     name: str = ""
+    _snapshot: Any = dataclasses.field(default=None, repr=False)
+
+    @property
+    def snapshot(self) -> Snapshot:
+        """State of the algorithm and its counts of messages; `None` in `on_start`, unless the run is resumed.
+
+        The next round reuses the memory of these arrays, so copy any array that you want to keep.
+        """
+        if callable(self._snapshot):  # a batch copies the state of a run only on demand
+            self._snapshot = self._snapshot()
+        return self._snapshot
+
+    @snapshot.setter
+    def snapshot(self, snapshot: Snapshot | Callable[[], Snapshot] | None) -> None:
+        self._snapshot = snapshot
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -243,15 +255,23 @@ class Run:
         )
         self.notify("on_progress")
 
-    def record(self, snapshot: Snapshot, evaluation: Evaluation) -> None:
-        """Take what `iterate` has yielded; a snapshot between two evaluations adds no row."""
+    def restart(self) -> None:
+        """Forget all rounds, so that the run begins again with its callbacks."""
+        run = self.state
+        run.snapshot = run.evaluation = self._recorded = None  # type: ignore[assignment]
+        run.rows.clear()
+        run.progress = Progress(0, 0.0, 0.0)
+
+    def record(self, snapshot: Snapshot | Callable[[], Snapshot], evaluation: Evaluation) -> None:
+        """Take what `iterate` or `iterate_batch` has yielded; a snapshot between two evaluations adds no row."""
         run = self.state
         run.snapshot, run.evaluation = snapshot, evaluation
         if evaluation is not self._recorded:
             self._recorded = evaluation
             row = result_rows.metrics_row(run.experiment.settings, evaluation, self._reference, run.experiment.facts)
             run.rows.append(dict(row))
-            is_last = int(snapshot.state.round) >= run.experiment.settings.rounds
+            # A resumed run may be further than its last evaluation.
+            is_last = max(evaluation.round, run.progress.round) >= run.experiment.settings.rounds
             self.trained = self.notify("on_evaluation") or is_last
             self._keep_columns([name for name in run.rows[-1] if name not in row])
 

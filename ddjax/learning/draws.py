@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend import sharding, strategies
 from ddjax.backend.eager import infer_shapes, is_eager
+from ddjax.backend.plan import current_plan
+from ddjax.backend.purposes import is_tracing_for
 from ddjax.backend.unstable import is_tracer
 from ddjax.types import Learner, PyTree, StepInfo
 
@@ -99,7 +100,7 @@ def pad_with_own_example(indices: jax.Array, size: jax.Array) -> jax.Array:
 
 
 def make_minibatch_sampler(
-    key: jax.Array, indices: jax.Array, size: jax.Array, batch_size: int, epochs: int
+    key: jax.Array, indices: jax.Array, size: jax.Array, batch_size: int, epochs: int, largest: jax.Array | None = None
 ) -> Callable[[jax.Array], Minibatch]:
     """Make the function that maps the index of a step to its minibatch, for ONE device in one round.
 
@@ -110,6 +111,8 @@ def make_minibatch_sampler(
       batch_size: examples per minibatch; 0 for all examples of the device.
       epochs: number of epochs over the device's examples, which are reshuffled for each epoch. If 0, minibatches are
         instead drawn uniformly with replacement.
+      largest: `[]` number of examples of the largest device, if `indices` is wider. The epochs then have the order
+        that they would have without this further padding.
     """
     n_max = indices.shape[0]
     batch = batch_size or n_max
@@ -126,6 +129,8 @@ def make_minibatch_sampler(
         return with_replacement if batch_size else full_batch
     shuffle_key, steps_key = jax.random.split(key)
     draws = jax.random.uniform(shuffle_key, (epochs, n_max))
+    if largest is not None:  # a draw depends only on its position in the flattened array
+        draws = draws.ravel()[largest * jnp.arange(epochs)[:, None] + jnp.arange(n_max)]
     orders = argsort_uniform(jnp.where(jnp.arange(n_max) < size, draws, 1 - jnp.finfo(draws.dtype).eps))
     per_epoch = -(-size // batch)
 
@@ -140,7 +145,11 @@ def make_minibatch_sampler(
 
 
 def take_steps(
-    step: Callable[[PyTree, jax.Array], tuple[PyTree, PyTree]], start: PyTree, count: int | jax.Array, most: int
+    step: Callable[[PyTree, jax.Array], tuple[PyTree, PyTree]],
+    start: PyTree,
+    count: int | jax.Array,
+    most: int,
+    is_loose: bool = False,
 ) -> tuple[PyTree, PyTree]:
     """Run a loop of `count` steps for ONE device, and sum the outputs of the steps.
 
@@ -152,6 +161,7 @@ def take_steps(
       start: initial carry.
       count: `[]` number of steps that the device takes; an `int` if all devices take the same number.
       most: largest `count` among all devices.
+      is_loose: whether `most` is only a bound, so that accelerators should end the loop early too.
 
     Returns:
       The last carry, and the outputs summed over the steps.
@@ -163,7 +173,8 @@ def take_steps(
     if isinstance(count, int):
         carry, outputs = jax.lax.scan(step, start, jnp.arange(count))
         return carry, jax.tree.map(lambda leaf: leaf.sum(0), outputs)
-    stops_early = sharding.mesh_platform() == "cpu" and not strategies.is_tracing_for("differentiation")
+    saves_time = is_loose or current_plan().hardware.has_cheap_loops
+    stops_early = saves_time and not is_tracing_for("differentiation")
 
     def add(number: jax.Array, state: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
         carry, outputs = step(state[0], number)

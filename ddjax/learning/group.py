@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
 from ddjax.backend.eager import abstract_key, is_eager
-from ddjax.backend.footprint import byte_counter_for, peak_bytes, unpadded_bytes
+from ddjax.backend.footprint import peak_bytes, unpadded_bytes
+from ddjax.backend.plan import current_plan
 from ddjax.backend.sharding import map_device_shards
 from ddjax.backend.unstable import open_program
 from ddjax.models import MODELS
@@ -64,7 +65,7 @@ class Group(NamedTuple):
             return jax.tree.map(lambda *leaves: jnp.stack(leaves), *(function(shared, *row) for row in rows))
         has_dummies = total % shards != 0  # they pad the shards to equal sizes
         # A core that skips its dummy devices helps the others with their convolutions.
-        skips_dummies = has_dummies and self.chunk == 1 and sharding.mesh_platform() == "cpu"
+        skips_dummies = has_dummies and self.chunk == 1 and current_plan().hardware.has_cheap_loops
 
         def apply_on_shard(shared: PyTree, *arguments: PyTree):
             real = None
@@ -111,11 +112,11 @@ class Group(NamedTuple):
     @staticmethod
     def _fitting(devices: int, function: Callable, *arguments: PyTree) -> int:
         """Find the number of devices to vectorize at a time if no chunk size is given."""
-        if (platform := sharding.mesh_platform()) == "cpu":
+        if not (plan := current_plan()).memory:
             return devices
         shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((1, *leaf.shape[1:]), leaf.dtype), arguments)
         program = open_program(jax.make_jaxpr(function)(*shapes))
-        return strategies.chunk_size_that_fits(platform, devices, peak_bytes(program, size=byte_counter_for(platform)))
+        return plan.fit_into_memory(devices, peak_bytes(program, size=plan.count_bytes))
 
 
 def _choose_even_chunk(devices: int, max_chunk: int) -> int:
@@ -152,8 +153,7 @@ def choose_chunk_size(model: str, learner: Learner, distills: bool = False) -> i
     if isinstance(MODELS[model], SparseEntry):
         return None
     device = jax.eval_shape(learner.init, abstract_key())
-    return strategies.choose_device_chunk(
-        sharding.mesh_platform(),
+    return current_plan().choose_device_chunk(
         MODELS[model].convolutional,
         sum(map(unpadded_bytes, jax.tree.leaves(device.params))),
         distills,

@@ -18,8 +18,8 @@ from jax.ad_checkpoint import checkpoint_name
 from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
 from ddjax.backend.placement import gather_device_examples
-from ddjax.backend.sharding import mesh_platform, replicate_stacked, shard_count
-from ddjax.backend.strategies import limit_training_chunk
+from ddjax.backend.plan import current_plan
+from ddjax.backend.sharding import replicate_stacked, shard_count
 from ddjax.calls import read_signature
 from ddjax.errors import InputError, check_number
 from ddjax.learning.dp_sgd import make_poisson_sampler
@@ -132,6 +132,7 @@ class _DeviceInputs(NamedTuple):
     carried: PyTree
     options: dict[str, Any]
     minibatches: PyTree = None  # of all steps, drawn in advance
+    largest: jax.Array | None = None  # examples of the largest device; set only with `Population._epoch_width`
     labels: jax.Array | None = None  # of all private examples, if `indices` does not lead to them
 
 
@@ -186,6 +187,8 @@ class Population:
     shares_examples: bool = dataclasses.field(default=False, kw_only=True, repr=False)
     sequential: bool = dataclasses.field(default=False, kw_only=True)
     _minibatch_bytes: int = dataclasses.field(default=0, kw_only=True, repr=False)  # if set, they limit a CPU's chunks
+    # If set, epochs are compiled for devices with up to this many examples, whatever the problem's largest device has.
+    _epoch_width: int = dataclasses.field(default=0, kw_only=True, repr=False)
     # Groups, and the shapes that tracing has found for them in any population that differs only in hyperparameters.
     _shared_shapes: tuple[Any, Any] = dataclasses.field(default=(None, None), kw_only=True, repr=False, compare=False)
 
@@ -237,12 +240,14 @@ class Population:
         def start(learner: Learner, key: jax.Array, carry: tuple, device: jax.Array):
             if learner.starts:
                 return carry, learner.restart(jax.tree.map(operator.itemgetter(device), learner.starts()))
-            return carry, learner.init(key if common else jax.random.fold_in(key, device))
+            return carry, learner.init(jax.random.fold_in(key, device))
 
-        return tuple(
-            group.map(partial(start, group.learner), key, (), jnp.arange(self.size)[members])[1]
-            for group, members in self.members()
-        )
+        def start_group(group: Group, members: slice) -> Device:
+            if common and not group.learner.starts:
+                return jax.tree.map(lambda leaf: jax.lax.broadcast(leaf, (group.size,)), group.learner.init(key))
+            return group.map(partial(start, group.learner), key, (), jnp.arange(self.size)[members])[1]
+
+        return tuple(start_group(group, members) for group, members in self.members())
 
     def train(
         self,
@@ -308,6 +313,7 @@ class Population:
         )
         return trained, concatenated._replace(gradients=gradients)
 
+    @jax.named_scope("training")
     def train_group(
         self,
         group: Group,
@@ -344,6 +350,8 @@ class Population:
             check_no_training_rates(network)
         if active is None and network.training is not None:
             active = network.training[ids]
+        if self._epoch_width:
+            problem = problem._replace(private_indices=problem.private_indices[:, : self._epoch_width])
         trainer = _DeviceTrainer(
             population=self,
             learner=group.learner,
@@ -370,6 +378,8 @@ class Population:
             carried=carried,
             options=options or {},
         )
+        if self._epoch_width:
+            parts = parts._replace(largest=jnp.full_like(parts.size, problem.private_counts.max()))
         x, y = problem.x, problem.y
         if isinstance(ids, slice) or not getattr(x, "spread", False):
             parts = trainer.draw_minibatches(group, key, parts)
@@ -446,9 +456,9 @@ def find_training_chunk(population: Population, group: Group) -> int | None:
     """Return how many devices of a group train at a time on the current mesh; predictions use `Group.chunk`."""
     if population.sequential:
         return 1
-    if not (group.chunk and population._minibatch_bytes and mesh_platform() == "cpu"):
+    if not (group.chunk and population._minibatch_bytes):
         return group.chunk
-    return min(group.chunk, limit_training_chunk(population._minibatch_bytes, shard_count()))
+    return current_plan().limit_training_chunk(group.chunk, population._minibatch_bytes, shard_count())
 
 
 class _DeviceTrainer(NamedTuple):
@@ -470,11 +480,20 @@ class _DeviceTrainer(NamedTuple):
             return parts
         sizes = self.population.batch_size, self.population.local_epochs
 
-        def draw(key: jax.Array, carry: tuple, number: jax.Array, indices: jax.Array, size: jax.Array) -> tuple:
-            sample = make_minibatch_sampler(jax.random.fold_in(key, number), self._list_rows(indices), size, *sizes)
+        def draw(
+            key: jax.Array,
+            carry: tuple,
+            number: jax.Array,
+            indices: jax.Array,
+            size: jax.Array,
+            largest: jax.Array | None,
+        ) -> tuple:
+            key = jax.random.fold_in(key, number)
+            sample = make_minibatch_sampler(key, self._list_rows(indices), size, *sizes, largest)
             return carry, jax.vmap(sample)(jnp.arange(self.most_steps))
 
-        _, minibatches = group._replace(chunk=None).map(draw, key, (), parts.number, parts.indices, parts.size)
+        arguments = parts.number, parts.indices, parts.size, parts.largest
+        _, minibatches = group._replace(chunk=None).map(draw, key, (), *arguments)
         return parts._replace(minibatches=minibatches)
 
     def _list_rows(self, indices: jax.Array | None) -> jax.Array:
@@ -516,7 +535,8 @@ class _DeviceTrainer(NamedTuple):
             trial, _ = take_step(start, jnp.int32(0))
             start = start._replace(soft_decisions=trial.soft_decisions)
 
-        end, (loss, divergence, collected) = take_steps(take_step, start, steps, self.most_steps)
+        is_loose = part.largest is not None
+        end, (loss, divergence, collected) = take_steps(take_step, start, steps, self.most_steps, is_loose)
         mean_gradient = jax.tree.map(lambda leaf: leaf / divisor, end.gradient_sum)
         phase = Phase(loss, divergence, jnp.int32(steps), end.soft_decisions, mean_gradient, collected, end.carried)
         return end.device, phase
@@ -593,7 +613,8 @@ class _DeviceTrainer(NamedTuple):
         """Draw a step's minibatch again, as numbers among the device's examples; XLA drops this if nothing reads it."""
         numbers = jnp.arange(len(self._list_rows(part.indices)))
         sizes = self.population.batch_size, self.population.local_epochs
-        return make_minibatch_sampler(jax.random.fold_in(key, part.number), numbers, part.size, *sizes)(number).rows
+        sample = make_minibatch_sampler(jax.random.fold_in(key, part.number), numbers, part.size, *sizes, part.largest)
+        return sample(number).rows
 
     def _collect_options(self, part: _DeviceInputs, count: jax.Array, indices: Any) -> dict[str, Any]:
         """Return the keywords of `Learner.gradient`, after `count` steps of the schedule."""

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import sharding
 from ddjax.backend.eager import mute_debugging
-from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.purposes import is_tracing_for
 from ddjax.learning.batch_axes import pools_examples
 from ddjax.learning.group import Group
 from ddjax.learning.losses import lift_masked_logits

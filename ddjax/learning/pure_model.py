@@ -17,11 +17,11 @@ import jax.numpy as jnp
 import optax
 from flax import nnx
 
-from ddjax.backend import sharding
 from ddjax.backend.derivatives import call_with_safe_roots
 from ddjax.backend.eager import is_eager
 from ddjax.backend.memo import ObjectKey, compute_once
-from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.plan import current_plan
+from ddjax.backend.purposes import is_tracing_for
 from ddjax.backend.unstable import open_program
 from ddjax.errors import InputError
 from ddjax.learning.dataflow import returns_probabilities
@@ -166,7 +166,7 @@ class PureModel:
         # ddjax has faster convolutions and poolings for CPUs. Flax has no hook for pooling, so they are exchanged in
         # the traced program.
         convolves_or_pools = self._behavior and self._behavior.slides
-        if convolves_or_pools and not is_eager() and sharding.mesh_platform() == "cpu":
+        if convolves_or_pools and not is_eager() and current_plan().hardware.has_kernels:
             return call_with_substitutes(forward, self._model.convolve, params, x)
         return forward(params, x)
 

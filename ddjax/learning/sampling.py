@@ -9,6 +9,7 @@ import jax.numpy as jnp
 
 from ddjax.backend import sharding
 from ddjax.backend.exchange import read_rows, write_rows
+from ddjax.backend.plan import current_plan
 from ddjax.learning.draws import take_steps
 from ddjax.learning.group import Group
 from ddjax.types import PyTree
@@ -41,7 +42,7 @@ def update_sampled(
     width = most = min(most, height)
     if shards > 1:
         width = min(most, math.ceil(share * height / 3))
-    elif sharding.mesh_platform() == "cpu":
+    elif current_plan().hardware.has_cheap_loops:
         width = min(most, group.chunk or most, math.ceil(share * height / 2))
     blocks = math.ceil(most / width)
     by_shard = sharding.replicate_stacked(sharding.pad_to_shards(sampled).reshape(shards, height))

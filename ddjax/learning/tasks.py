@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.purposes import is_tracing_for
 from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.models.packing import WORD

@@ -34,7 +34,7 @@ def uncompressed_mixer(mix: Callable, init: Callable = lambda x, leading: MixerS
 
 def mix_in_full_precision(mixer: Mixer) -> Mixer:
     """Return a mixer whose matrix multiplications ignore a lower precision of training."""
-    precise = mixer._replace(mix=with_full_precision(mixer.mix))
+    precise = mixer._replace(mix=with_full_precision(jax.named_scope("mixing")(mixer.mix)))
     if restrict := mixer.among:
         precise = precise._replace(among=lambda members: mix_in_full_precision(restrict(members)))
     return declare_layer(precise, "precision", mix_in_full_precision, mixer)

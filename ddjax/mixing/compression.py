@@ -14,8 +14,8 @@ from typing import Annotated, Any, Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend import sharding
 from ddjax.backend.derivatives import round_straight_through
+from ddjax.backend.plan import current_plan
 from ddjax.backend.precision import round_to_dtype
 from ddjax.calls import record_call
 from ddjax.errors import InputError
@@ -269,7 +269,7 @@ def top_k_mask(x: jax.Array, k: int) -> jax.Array:
     XLA's `top_k` sorts the whole array on accelerators, and slows down with `k` on a CPU. The function therefore calls
     `top_k_mask_by_bits` instead, except for small `k` on a CPU.
     """
-    if sharding.mesh_platform() == "cpu" and k < 1000:
+    if k < current_plan().hardware.top_k_limit:
         _, indices = jax.lax.top_k(x, k)
         return jnp.zeros(x.shape, bool).at[indices].set(True, unique_indices=True)
     return top_k_mask_by_bits(x, k)

@@ -5,17 +5,13 @@ from typing import Any
 
 import jax
 
-from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 from ddjax.backend.precision import with_full_precision
 from ddjax.calls import record_call
 from ddjax.mixing.base import one_message_per_link, uncompressed_mixer
 from ddjax.networks import NetworkRound
 from ddjax.stacked import flatten_stacked, unflatten_stacked
 from ddjax.types import Mixer, MixerState, PyTree
-
-# Largest total size of the inboxes that are aggregated at a time; on a CPU, they then stay in cache.
-_MAX_VECTORIZED_SIZE = 2**26
-_MAX_CACHED_SIZE = 2**16
 
 
 def apply_rule(rule: Callable, values: jax.Array, weights: jax.Array) -> jax.Array:
@@ -47,7 +43,7 @@ def mixer_from_rule(rule: Callable[[jax.Array, jax.Array], jax.Array], **truths:
         def aggregate_inbox(inbox: tuple[jax.Array, jax.Array]) -> jax.Array:
             return apply_rule(rule, flat[inbox[0]], inbox[1])
 
-        limit = _MAX_CACHED_SIZE if sharding.mesh_platform() == "cpu" else _MAX_VECTORIZED_SIZE
+        limit = current_plan().hardware.inbox_values
         fitting = min(len(senders), max(1, limit // (senders.shape[1] * flat.shape[1])))
         # A remainder would need its own compiled copy of the rule.
         size = max(size for size in range(1, fitting + 1) if len(senders) % size == 0)

@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 
 _MAX_SORTING_NETWORK = 64  # largest input of the sorting network, which takes a second to compile for 64 values
 _CACHED = 2**16  # numbers that stay in the cache of a core during a bisection
@@ -23,7 +24,7 @@ def sum_ranks(values: jax.Array, present: jax.Array, start: jax.Array, stop: jax
     if len(values) <= _MAX_SORTING_NETWORK:
         return _sum_by_sorting_network(values, present, start, stop)
     values = jnp.where(present[:, None], values, jnp.inf)
-    add_up = _sum_by_bisection if sharding.mesh_platform() == "cpu" else _sum_by_sorting
+    add_up = _sum_by_sorting if current_plan().hardware.sorts_medians else _sum_by_bisection
     return add_up(values, start, stop)
 
 

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
 from ddjax.backend.exchange import read_rows, send_between_shards, write_rows
+from ddjax.backend.plan import current_plan
 from ddjax.mixing.base import compress_messages
 from ddjax.mixing.compression import Compressor
 from ddjax.networks.relays import Relays
@@ -47,7 +48,7 @@ def sum_toward_root(compressor: Compressor, keys: jax.Array, x: PyTree, paths: R
     """
     count = len(keys)
     height = math.ceil(count / sharding.shard_count())
-    width = min(height, strategies.choose_sender_block(sharding.mesh_platform(), stacked_bytes(x)))
+    width = min(height, current_plan().choose_sender_block(stacked_bytes(x)))
     senders = _Senders(keys, paths.parents, paths.distances, jnp.zeros(count, int))
     if sharding.spans_shards():
         senders = senders._replace(stages=_assign_stages(paths, height))

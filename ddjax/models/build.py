@@ -11,7 +11,7 @@ import jax
 from flax import nnx
 from jax import lax
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend.plan import current_plan
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
 from ddjax.models.flax.examination import Behavior, make_example
@@ -106,7 +106,7 @@ def build_model(
       outputs: number `K` of classes, or of numbers to predict.
       activation: name in `ACTIVATIONS`; GELU by default, because the convergence proof needs smooth models.
       convolution: implementation of convolutions, a key of `CONVOLUTIONS`. If empty,
-        `strategies.choose_convolution_strategy` chooses one for the backend.
+        the execution plan chooses one for the backend.
       tokens: whether inputs are token ids, `[L]` integers.
       view: pair `(number, views)`: the input columns are divided into `views` subsets, and the model sees only the
         subset with the index `number`, counted from 0 (see `views.OnView`).
@@ -214,8 +214,7 @@ def resolve_convolution(requested: str = "") -> str:
     Raises:
       InputError: the implementation named `kernels` is requested, but is not available on this machine.
     """
-    platform = sharding.mesh_platform()
-    strategy = requested or strategies.choose_convolution_strategy(platform)
+    strategy = requested or current_plan().hardware.convolution
     if strategy != "kernels" or not (reason := kernels.explain_unavailable()):
         return strategy
     if requested:
@@ -234,7 +233,7 @@ def micro_batch_for(name: str, convolution: str = "") -> int:
       True
     """
     plain = MODELS[name].convolutional and resolve_convolution(convolution) != "kernels"
-    return strategies.choose_micro_batch(sharding.mesh_platform(), plain)
+    return current_plan().hardware.micro_batch if plain else 0
 
 
 def parse_models(spec: str, devices: int) -> list[tuple[str, int]]:

@@ -10,8 +10,8 @@ from flax import nnx
 from jax import lax
 
 from ddjax.backend.derivatives import allow_forward_mode
-from ddjax.backend.sharding import mesh_platform
-from ddjax.backend.strategies import is_tracing_for
+from ddjax.backend.plan import current_plan
+from ddjax.backend.purposes import is_tracing_for
 
 
 def _multiply(kernel: jax.Array, x: jax.Array) -> jax.Array:
@@ -35,8 +35,9 @@ _multiply_on_cpu.def_vmap(_multiply_stacked)
 def kernel_matmul(kernel: jax.Array, x: jax.Array) -> jax.Array:
     """Multiply a kernel `[out, in]` by inputs `[B, in]`; return `[out, B]`."""
     # Evaluations gain nothing from the transposition, and reverse mode cannot differentiate a `custom_vmap`.
-    is_plain = mesh_platform() != "cpu" or is_tracing_for("evaluation") or is_tracing_for("differentiation")
-    return _multiply(kernel, x) if is_plain else _multiply_on_cpu(kernel, x)
+    is_training = not (is_tracing_for("evaluation") or is_tracing_for("differentiation"))
+    transposes = is_training and current_plan().hardware.is_cache_bound
+    return _multiply_on_cpu(kernel, x) if transposes else _multiply(kernel, x)
 
 
 def _matmul_forward(kernel, x):

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
-from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 from ddjax.models.kernels.compilation import load_kernels
 from ddjax.models.registry import Activation, ModelEntry
 from ddjax.types import working_dtype
@@ -28,7 +28,7 @@ class SparseMatrix:
         starts, columns, values = map(jnp.asarray, (*self._structure, self._values(vectors.dtype)))
         result = jax.ShapeDtypeStruct((len(vectors), self.shape[1] if transposed else len(rows)), vectors.dtype)
         rows = rows.clip(0, self.shape[0] - 1)
-        if sharding.mesh_platform() == "cpu" and not load_kernels("sparse"):
+        if current_plan().hardware.has_kernels and not load_kernels("sparse"):
             name = "ddjax_sparse_transposed" if transposed else "ddjax_sparse_product"
             return jax.ffi.ffi_call(name, result, vmap_method="expand_dims")(
                 starts, columns, values, rows[None], vectors

@@ -9,7 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 from ddjax.errors import InputError
 from ddjax.networks.hops import circulant_product as hop_product
 from ddjax.networks.hops import find_hops
@@ -20,6 +21,9 @@ from ddjax.stacked import expand_like
 # A loop over at most this many slots per device is unrolled, so that XLA fuses its steps into one loop without
 # temporaries. A longer loop becomes a scan over blocks of this many slots.
 _UNROLLED = 32
+# `pad_links` gives a group of its own to this fraction of the devices, and rounds the widths of groups to this step.
+_BUSIEST, _WIDTH_STEP = 1 / 8, 4
+_MOST_GROWTH = 1.5  # of the number of slots, to which the time of a product is proportional
 
 
 @jax.tree_util.register_dataclass
@@ -45,7 +49,7 @@ class Links(MixingMatrix):
         `n + h` to device `n`; `None` if the graph is not circulant.
       hops: for a circulant graph, the `H` offsets `h` such that every device `n` receives from device `n + h` (mod
         `N`), where `|h| ≤ N/2`; otherwise empty.
-      form: how to multiply by the matrix: `dense`, `gather` or `shift`. If empty, `strategies.choose_mixing_strategy`
+      form: how to multiply by the matrix: `dense`, `gather` or `shift`. If empty, the execution plan
         chooses the fastest way.
       reach: as in `MixingMatrix`.
     """
@@ -89,15 +93,13 @@ class Links(MixingMatrix):
     def picked(self, leaf: Any) -> str:
         """Return how to compute `W · leaf` on the current JAX mesh: `dense`, `gather` or `shift`.
 
-        Of `leaf` `[N, …]`, only the shape and the dtype matter.
+        Of `leaf` `[N, …]`, only the dtype matters.
         """
         if uses_halo(self):  # a link between accelerators is far slower than their memory
             return self.form or ("shift" if self.hops else "gather")
-        return self.form or strategies.choose_mixing_strategy(
-            sharding.mesh_platform(),
+        return self.form or current_plan().choose_mixing_strategy(
             self.devices,
-            len(self.senders) / self.devices,
-            math.prod(leaf.shape[1:]),
+            sum(math.prod(slots.shape) for slots in self.slots) / self.devices,
             sharding.shard_count(),
             bool(self.hops),
             leaf.dtype.itemsize,
@@ -175,7 +177,7 @@ class Links(MixingMatrix):
 
     def dense(self) -> jax.Array:
         """Return `W` as an array `[N, N]`."""
-        return jnp.diag(self.own).at[self.receivers, self.senders].set(self.weights)
+        return jnp.diag(self.own).at[self.receivers, self.senders].add(self.weights)
 
     def inboxes(self) -> list[Inboxes]:
         """Return each device's senders and their weights, grouping devices with similar in-degrees."""
@@ -288,6 +290,39 @@ def from_matrices(*matrices: Any, form: str = "") -> Links:
     )
 
 
+def pad_links(links: Links) -> Links:
+    """Round up the sizes of a fixed matrix, so that graphs from one random model mostly have the same shapes.
+
+    The added links lead from the last device to itself, with the weight 0, so they carry no messages and change no sum.
+    A regular graph is returned as it is, and so is one whose hubs would make a product much slower.
+    """
+    degree = np.bincount(links.receivers, minlength=links.devices)
+    if not np.ptp(degree):
+        return links
+    count = len(links.senders)
+    total = 2 ** math.ceil(math.log2(count))
+    order = np.argsort(degree, kind="stable")
+    groups = np.split(order, [-math.ceil(links.devices * _BUSIEST)])
+    widths = [_WIDTH_STEP * math.ceil(degree[rows].max() / _WIDTH_STEP) for rows in groups]
+    widths[-1] = 2 ** math.ceil(math.log2(widths[-1]))  # the largest degree varies most
+    slots = tuple(_list_slots(degree, rows, width, total) for rows, width in zip(groups, widths, strict=True))
+    if sum(map(np.size, slots)) > _MOST_GROWTH * sum(map(np.size, links.slots)):
+        return links
+
+    def extend(array: Any, value: Any) -> np.ndarray:
+        return np.pad(array, (0, total - count), constant_values=value)
+
+    return dataclasses.replace(
+        links,
+        weights=extend(links.weights, 0),
+        senders=extend(links.senders, links.devices - 1),
+        receivers=extend(links.receivers, links.devices - 1),
+        by_sender=np.append(links.by_sender, np.arange(count, total)).astype(np.int32),
+        slots=slots,
+        place=np.argsort(order).astype(np.int32),
+    )
+
+
 def _measure_reach(receivers: np.ndarray, senders: np.ndarray, devices: int) -> int:
     """Return `MixingMatrix.reach`; it is 0 if no halo would help, so that random graphs share their programs."""
     offsets = (senders - receivers) % devices
@@ -302,17 +337,20 @@ def _group_link_slots(receivers: np.ndarray, devices: int) -> tuple[tuple[np.nda
     Return the values for the attributes `slots` and `place` of `Links`.
     """
     degree = np.bincount(receivers, minlength=devices)
-    first = np.cumsum(degree) - degree
     size = np.ceil(np.log2(np.maximum(degree, 1)) / 2)  # by powers of four: few groups compile and run faster
     slots = []
     for group in np.unique(size):
         rows = np.flatnonzero(size == group)
-        width = int(degree[rows].max())
-        if width > _UNROLLED:  # `Links.multiply` scans over whole blocks
-            width = math.ceil(width / _UNROLLED) * _UNROLLED
-        column = np.arange(width)
-        is_link = column < degree[rows, None]
-        padding = len(receivers)
-        slots.append(np.where(is_link, first[rows, None] + column, padding).astype(np.int32))
+        slots.append(_list_slots(degree, rows, int(degree[rows].max()), len(receivers)))
     place = np.argsort(np.argsort(size, kind="stable")).astype(np.int32) if len(slots) > 1 else None
     return tuple(slots), place
+
+
+def _list_slots(degree: np.ndarray, rows: np.ndarray, width: int, padding: int) -> np.ndarray:
+    """List the indices of the incoming links of the devices `rows`, given the in-degrees of all devices."""
+    if width > _UNROLLED:  # `Links.multiply` scans over whole blocks
+        width = math.ceil(width / _UNROLLED) * _UNROLLED
+    first = np.cumsum(degree) - degree
+    column = np.arange(width)
+    is_link = column < degree[rows, None]
+    return np.where(is_link, first[rows, None] + column, padding).astype(np.int32)

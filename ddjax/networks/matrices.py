@@ -8,7 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 from ddjax.networks.hops import circulant_product
 from ddjax.networks.network import Inboxes, MixingMatrix, sum_inboxes
 
@@ -51,7 +52,7 @@ class Dense(MixingMatrix):
 
         `dense` means a matrix multiplication, and `shift` means a weighted sum of shifted copies of the operand.
         """
-        shifts = sharding.mesh_platform() == "cpu" or sharding.shard_count() > 1
+        shifts = current_plan().hardware.mixing_costs is None or sharding.shard_count() > 1
         return "shift" if self.hops and shifts else "dense"
 
     def multiply(self, x: jax.Array) -> jax.Array:
@@ -126,8 +127,8 @@ class IndexedDense(Dense):
     def multiply(self, x: jax.Array) -> jax.Array:
         """Compute `W x` within one shard, as a sum over the links if that is faster."""
         ((_, senders, weights),) = self.inboxes()
-        platform = sharding.mesh_platform()
-        strategy = strategies.choose_mixing_strategy(platform, self.devices, senders.shape[1] - 1, x[0].size, 1, False)
+        degree = senders.shape[1] - 1
+        strategy = current_plan().choose_mixing_strategy(self.devices, degree, 1, False, x.dtype.itemsize)
         return super().multiply(x) if strategy == "dense" else sum_inboxes(x, senders, weights)
 
     def thinned(self, *arguments: Any, **keywords: Any) -> IndexedDense:

@@ -212,6 +212,7 @@ class MixingMatrix(Network):
     def take(self, turn: jax.Array) -> MixingMatrix:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
 
+    @jax.named_scope("mixing")
     def product(self, x: PyTree) -> PyTree:
         """Multiply `W` by every leaf `[N, …]` of a pytree."""
         return jax.tree.map(self.product_with, x)

@@ -22,9 +22,9 @@ from ddjax.networks import spectrum
 from ddjax.networks.base_graph import base_graph
 from ddjax.networks.changing import Cycle, ErdosRenyi, Relabeled
 from ddjax.networks.checks import check_connected, check_stochastic
-from ddjax.networks.faults import all_symmetric
+from ddjax.networks.faults import Faulty, all_symmetric
 from ddjax.networks.hops import hops_if_sparse
-from ddjax.networks.links import from_matrices
+from ddjax.networks.links import Links, from_matrices
 from ddjax.networks.matrices import Dense
 from ddjax.networks.matrix_files import read_matrices
 from ddjax.networks.network import Network
@@ -121,7 +121,7 @@ def largest_consensus_step_size(network: Network, matrices: Sequence[scipy.spars
     return spectrum.largest_consensus_step_size(matrices)
 
 
-PRODUCTS = ("dense", "gather", "shift")  # see `strategies.choose_mixing_strategy`
+PRODUCTS = ("dense", "gather", "shift")  # see `ExecutionPlan.choose_mixing_strategy`
 _ONLY_LINKS = "use --topology=graph:FILE, which takes only the links from a matrix"
 _LISTED_SENDERS = 16  # per device, up to which the product with a redrawn graph is an unrolled sum
 
@@ -467,3 +467,12 @@ _register_topology(
     title="time-varying Erdős–Rényi (p = {})",
 )
 _register_topology("alternating", alternating, Argument("SPEC+SPEC"))
+
+
+def name_mixing_strategy(network: Any) -> str | None:
+    """Say how a product with the matrix is computed on the current mesh; `None` if each round draws a new graph."""
+    network = network.inner if isinstance(network, Faulty) else network
+    network = network.matrices if isinstance(network, Cycle) else network
+    if isinstance(network, Links):
+        return network.picked(network.own)
+    return network.picked if isinstance(network, Dense) else None

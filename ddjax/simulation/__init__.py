@@ -5,7 +5,8 @@ from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.simulation.metrics import Measures
 from ddjax.simulation.runner import Evaluation, Progress, iterate, run
 from ddjax.simulation.selection import SELECTIONS, Candidates, SelectionRule, with_client_selection
-from ddjax.simulation.simulation import Simulation, Snapshot
+from ddjax.simulation.simulation import Simulation
+from ddjax.simulation.totals import Snapshot
 
 __all__ = [
     "SELECTIONS",

@@ -14,8 +14,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend import sharding, strategies
-from ddjax.backend.footprint import KERNEL_PRIMITIVE, byte_counter_for, outline_program, peak_bytes, unpadded_bytes
+from ddjax.backend import sharding
+from ddjax.backend.footprint import KERNEL_PRIMITIVE, outline_program, peak_bytes, unpadded_bytes
+from ddjax.backend.plan import current_plan
+from ddjax.backend.purposes import is_tracing_for
 from ddjax.backend.unstable import open_program
 from ddjax.learning.batch_axes import pools_examples
 from ddjax.learning.prediction import GroupModels, find_models
@@ -24,8 +26,6 @@ from ddjax.types import PyTree
 # `x [B, …] → [n, B, K]`, what `Learner.predict` returns for each of `n` models.
 Predict = Callable[[Any], jax.Array]
 
-# Number of soft decisions (examples times devices) that a CPU evaluates at a time; this many fit in cache.
-_BLOCK = 32_768
 _CLASSES = 256  # a soft decision counts once per this many classes, and at least once
 _IMAGES = 64  # examples at a time in the CPU kernels, whose activations take up to a megabyte per example
 _VALUES = 2**23  # of the inputs that a CPU evaluates at a time
@@ -106,6 +106,10 @@ class DeviceBlocks:
     def is_single(self) -> bool:
         """Whether there is only one block."""
         return sum(group.count for group in self.groups) == 1
+
+    def stand_for(self, devices: int) -> DeviceBlocks:
+        """Let a single model take as many examples at a time as a model that so many devices share."""
+        return dataclasses.replace(self, load=self.load * min(devices, _MANY))
 
     def choose_example_block(self, x: Any) -> int:
         """Choose how many of the inputs `x` a block of devices takes at a time."""
@@ -206,7 +210,7 @@ def _choose_device_block(models: GroupModels, x: Any) -> int:
     if models.is_single_layer and jnp.issubdtype(x.dtype, jnp.signedinteger):
         return models.size  # tokens and sparse inputs read few weights, whereas a block would copy all
     parameter_bytes = sum(map(unpadded_bytes, jax.tree.leaves(models.devices.params))) // models.size
-    size = strategies.choose_evaluation_chunk(sharding.mesh_platform(), parameter_bytes)
+    size = current_plan().choose_evaluation_chunk(parameter_bytes)
     return size if models.is_single_layer else min(size, models.group.chunk or size)
 
 
@@ -235,7 +239,7 @@ def _divide_models(models: GroupModels, max_size: int, may_be_equal: bool) -> Gr
     slots = (number * shards + shard) * size + row - start
     blocks = GroupBlocks(select, count, shards * size, slots, count)
     # Equal models have different derivatives.
-    if not may_be_equal or count == 1 or strategies.is_tracing_for("differentiation"):
+    if not may_be_equal or count == 1 or is_tracing_for("differentiation"):
         return blocks
     are_equal = jnp.stack([(leaf == leaf[:1]).all() for leaf in jax.tree.leaves(models.devices.params)]).all()
     return dataclasses.replace(blocks, slots=jnp.where(are_equal, 0, slots), needed=jnp.where(are_equal, 1, count))
@@ -243,7 +247,7 @@ def _divide_models(models: GroupModels, max_size: int, may_be_equal: bool) -> Gr
 
 def _scan_leading(function: Callable, carry: PyTree, count: int, needed: Any) -> tuple[PyTree, PyTree]:
     """Scan `function` over the numbers below `count`; it may be skipped from the number `needed` on."""
-    if isinstance(needed, int) or strategies.is_tracing_for("differentiation"):
+    if isinstance(needed, int) or is_tracing_for("differentiation"):
         return jax.lax.scan(function, carry, jnp.arange(count))
     function = jax.jit(function, inline=True)  # so that the loop reuses the trace that finds the shapes
 
@@ -315,19 +319,17 @@ def map_examples(function: Callable, block: int, *examples: Any) -> PyTree:
 
 def _choose_block_size(function: Callable, devices: int, *examples: jax.Array) -> int:
     size = examples[0].shape[0]
-    fitting = min(_BLOCK // devices, _VALUES // max(1, math.prod(examples[0].shape[1:])))
-    block = min(size, max(16, fitting))
-    if (platform := sharding.mesh_platform()) != "cpu":
+    plan = current_plan()
+    if plan.hardware.evaluated_decisions is None:
         # With only a few examples, a copy of the parameters would count as memory that each example needs.
         sample = [jax.ShapeDtypeStruct(example.shape, example.dtype) for example in examples]
-        peak = peak_bytes(
-            open_program(jax.make_jaxpr(function)(*sample)), sharding.shard_count(), byte_counter_for(platform)
-        )
+        peak = peak_bytes(open_program(jax.make_jaxpr(function)(*sample)), sharding.shard_count(), plan.count_bytes)
         # A block takes half of the memory that a chunk of devices may take in a round; a larger block is no faster.
-        block = strategies.chunk_size_that_fits(platform, size, 2 * peak / sharding.shard_count() / size)
-        if block > _POOLED and pools_examples(function, *examples):
-            block = _POOLED
-    elif block > _IMAGES:
+        block = plan.fit_into_memory(size, 2 * peak / sharding.shard_count() / size)
+        return _POOLED if block > _POOLED and pools_examples(function, *examples) else block
+    fitting = min(plan.hardware.evaluated_decisions // devices, _VALUES // max(1, math.prod(examples[0].shape[1:])))
+    block = min(size, max(16, fitting))
+    if block > _IMAGES:
         # Slices have the very types of the blocks, so that the evaluation can reuse this trace of the models.
         program = jax.make_jaxpr(lambda *arrays: function(*(array[:_IMAGES] for array in arrays)))(*examples)
         if any(name == KERNEL_PRIMITIVE for name, *_ in outline_program(program)):

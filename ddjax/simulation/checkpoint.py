@@ -28,7 +28,8 @@ from ddjax.errors import InputError, explain_long_path
 from ddjax.simulation import migration
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.runner import Evaluation
-from ddjax.simulation.simulation import Simulation, Snapshot
+from ddjax.simulation.simulation import Simulation
+from ddjax.simulation.totals import Snapshot
 from ddjax.version import __version__
 
 _FORMAT = 2  # incremented with each change of the saved arrays

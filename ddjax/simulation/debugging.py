@@ -11,7 +11,8 @@ import jax.numpy as jnp
 from ddjax.backend.eager import infer_shapes, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, find_users_frames, quote_line
 from ddjax.errors import InputError
-from ddjax.simulation.simulation import Simulation, Totals
+from ddjax.simulation.simulation import Simulation
+from ddjax.simulation.totals import Totals
 from ddjax.types import Problem
 
 
@@ -57,6 +58,7 @@ class EagerSimulation(Simulation):
                 totals = totals.after(info, timing and timing.with_jitter(arguments[0]), self.message_bytes)
             return state, totals
 
+        self._core = self._core._replace(init=None)
         self._init, self._advance = init, advance  # type: ignore[assignment]
 
 

@@ -5,8 +5,9 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.types import Algorithm, Info, Problem, working_dtype
 
@@ -45,19 +46,22 @@ class DivergenceMonitor(NamedTuple):
         return self.level > FACTOR * self.start
 
 
-def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem) -> DivergenceMonitor:
-    """Initialize the divergence monitor before the first round."""
+def sample_private_rows(counts: Any, indices: Any) -> Any:
+    """Return 16 rows of the data, evenly spaced among all private examples; the arrays may be NumPy's or JAX's."""
+    total = counts.sum()
+    sample_size = total.clip(max=_EXAMPLES)
+    number = np.arange(_EXAMPLES) % sample_size * (total // sample_size)
+    before = counts.cumsum() <= number[:, None]
+    return indices[before.sum(1), number - (before * counts).sum(1)]
+
+
+def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem, rows: jax.Array) -> DivergenceMonitor:
+    """Initialize the divergence monitor before the first round; `rows` come from `sample_private_rows`."""
     task = infer_task(problem.y)
     dtype = working_dtype()
     if (population := algorithm.extras.get("population")) and population.groups[0].learner.has_own_loss:
         start = jnp.full(len(problem.private_counts), jnp.inf, dtype)  # such a loss may be negative, or start near 0
         return DivergenceMonitor(jnp.zeros_like(start), start)
-    counts, indices = problem.private_counts, problem.private_indices
-    total = counts.sum()
-    sample_size = jnp.minimum(_EXAMPLES, total)
-    number = jnp.arange(_EXAMPLES) % sample_size * (total // sample_size)  # evenly spaced among all private examples
-    before = counts.cumsum() <= number[:, None]
-    rows = indices[before.sum(1), number - (before * counts).sum(1)]
     with tracing_for("evaluation"):
         s = algorithm.predict(state, problem.x[rows])
     outputs = jnp.log(jnp.maximum(s, jnp.finfo(s.dtype).tiny)) if task is CLASSIFICATION else s
@@ -66,6 +70,7 @@ def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem) 
     if task is CLASSIFICATION:
         start = jnp.maximum(model_loss, math.log(s.shape[-1])).astype(dtype)
         return DivergenceMonitor(start, start)
+    counts, indices = problem.private_counts, problem.private_indices
     zeros = jnp.zeros((1, s.shape[-1]), dtype)  # one row: with one per example, XLA would fold a large constant
     uninformed = jax.vmap(jax.vmap(lambda y: task.loss(zeros, y[None])[0]))(problem.y[indices])
     counted = jnp.arange(indices.shape[1]) < counts[:, None]

@@ -2,9 +2,9 @@
 
 import jax
 
-from ddjax.backend import host, sharding
-from ddjax.backend.accelerators import current_accelerator, free_accelerator_memory
-from ddjax.backend.footprint import byte_counter_for, peak_bytes
+from ddjax.backend import host
+from ddjax.backend.accelerators import current_accelerator, free_accelerator_memory, runs_on_host
+from ddjax.backend.footprint import peak_bytes
 from ddjax.backend.unstable import list_constants, open_program
 from ddjax.simulation.simulation import Simulation, open_core
 
@@ -18,9 +18,8 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     plus 0.2 GB at startup, and the TPU compiler allocates 0.6 to 2.3 times the estimated peak.
     """
     shards = simulation.mesh.size
-    platform = sharding.mesh_platform(simulation.mesh)
-    local_shards = len(simulation.mesh.local_devices) if platform == "cpu" else 1  # shards that share one memory
-    size = byte_counter_for(platform)
+    local_shards = len(simulation.mesh.local_devices) if runs_on_host(simulation.mesh) else 1  # in one memory
+    size = simulation.plan.count_bytes
     trees = [(simulation.problem, jax.tree.map(lambda leaf: leaf.sharding, simulation.problem))]
     trees += [(simulation.shapes.state, simulation.layout)]
     total: float = sum(map(size, jax.tree.leaves(simulation.shapes.totals)))

@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
+from ddjax.backend.purposes import tracing_for
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.learning.own_loss import TEST_MINIBATCH, UNDEFINED, divide_test_set
 from ddjax.learning.tasks import OWN_TASK
@@ -67,17 +68,21 @@ class Measures(NamedTuple):
     undefined: dict[str, Any] = {}  # noqa: RUF012
 
 
-def evaluate_algorithm(algorithm: Algorithm, state: Any, problem: Problem, weights: jax.Array | None) -> Measures:
+def evaluate_algorithm(
+    algorithm: Algorithm, state: Any, problem: Problem, weights: jax.Array | None, has_one_model: bool = False
+) -> Measures:
     """Apply `evaluate_devices` to the state of an algorithm."""
     average = algorithm.extras.get("average")
     scored = algorithm.extras.get("scored")
-    with strategies.tracing_for("evaluation"):
+    with tracing_for("evaluation"):
         predict = partial(algorithm.predict, state)
         scorer = find_scorer(algorithm, problem)
         sample = algorithm.extras.get("disagreement_sample", 0)
-        return evaluate_devices(predict, problem, average and average(state), scored, weights, scorer, sample)
+        mean_model = average and average(state)
+        return evaluate_devices(predict, problem, mean_model, scored, weights, scorer, sample, has_one_model)
 
 
+@jax.named_scope("evaluation")
 def evaluate_devices(
     predict: Callable[[jax.Array], jax.Array],
     problem: Problem,
@@ -86,6 +91,7 @@ def evaluate_devices(
     weights: jax.Array | None = None,
     scorer: Scorer | None = None,
     sample: int = 0,
+    has_one_model: bool = False,
 ) -> Measures:
     """Evaluate the devices' predictions on the test set and the reference set, in blocks of devices and examples.
 
@@ -97,12 +103,14 @@ def evaluate_devices(
       weights: `[T]` weights of the test examples for the `balanced_score`; `None` to skip that score.
       scorer: how predictions are scored; by default, with the metric of the problem's task.
       sample: number of evenly spaced reference examples on which the disagreement is measured; 0 for all.
+      has_one_model: whether `predict` returns only one row, which stands for all devices; so do the results then.
     """
     scorer = scorer or Scorer(infer_task(problem.y))
     devices = problem.private_counts.shape[0]
-    blocks = divide_devices(
-        predict, devices, problem.x_test, num_outputs=scorer.num_outputs, may_be_equal=average is not None
-    )
+    models = 1 if has_one_model else devices
+    blocks = divide_devices(predict, models, problem.x_test, num_outputs=scorer.num_outputs, may_be_equal=True)
+    if has_one_model:
+        blocks = blocks.stand_for(devices)
     references = problem.reference.shape[0]
     if is_sampled := 0 < sample < references:
         problem = problem._replace(reference=problem.reference[np.arange(sample) * references // sample])

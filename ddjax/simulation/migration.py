@@ -14,7 +14,8 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.simulation.runner import Evaluation
-from ddjax.simulation.simulation import Simulation, Snapshot
+from ddjax.simulation.simulation import Simulation
+from ddjax.simulation.totals import Snapshot
 
 Read = Callable[[dict[str, Any]], dict[str, Any]]  # maps path → shape with its sharding to path → array
 

@@ -17,11 +17,13 @@ from ddjax.backend.compiler_threads import can_compile_beside, submit_compilatio
 from ddjax.backend.fallbacks import report_fallback
 from ddjax.backend.memo import compute_once, is_sharing
 from ddjax.backend.mistakes import allow_rank_promotion
+from ddjax.backend.plan import ExecutionPlan, current_plan, follow_plan
 from ddjax.backend.unstable import (
     list_constants,
     open_program,
 )
 from ddjax.models.kernels.threefry import substitute_random_kernel
+from ddjax.simulation.broadcasts import defer_broadcasts
 
 _LARGE = 2**20  # bytes; smaller constants stay in the program
 # Copies of large constants on a mesh, shared by all programs that need them.
@@ -51,6 +53,7 @@ class _Variant(NamedTuple):
       copies: the constants, if any of them is large.
       used: whether the results depend on each leaf of the arguments.
       results: structure of the results.
+      expand: function from the results of `function` to the leaves of the results, if it defers broadcasts.
       is_prepared: whether `Program.precompile` has nothing left to do.
     """
 
@@ -58,6 +61,7 @@ class _Variant(NamedTuple):
     copies: list[jax.Array]
     used: list[bool]
     results: Any
+    expand: Callable[[Any], list[Any]] | None = None
     is_prepared: bool = False
 
     def select_inputs(self, leaves: list[Any]) -> list[Any]:
@@ -76,6 +80,8 @@ class Program:
       mesh: mesh on which the function runs.
       static_argnums: positions of the arguments that are not arrays.
       donate_argnums: positions of the arguments whose buffers the result may reuse.
+      plan: the plan that the function reads while it is traced; by default, the current one.
+      defers_broadcasts: whether the results may be NumPy arrays, which the host broadcasts (see `broadcasts.py`).
       **options: further options of `jax.jit`.
     """
 
@@ -85,8 +91,12 @@ class Program:
         mesh: Mesh,
         static_argnums: tuple[int, ...] = (),
         donate_argnums: tuple[int, ...] = (),
+        plan: ExecutionPlan | None = None,
+        defers_broadcasts: bool = False,
         **options: Any,
     ):
+        self._plan = plan or current_plan(mesh)
+        self._defers_broadcasts = defers_broadcasts
         self._jitted: Any = jax.jit(function, static_argnums=static_argnums)
         self._mesh = mesh
         self._static = static_argnums
@@ -103,8 +113,11 @@ class Program:
         static = [arguments[number] for number in self._static]
         return (structure, _describe_precision(), *static, *map(_describe_array, leaves)), leaves
 
-    @allow_rank_promotion()
     def _invoke(self, method: str, arguments: tuple) -> Any:
+        with allow_rank_promotion(), follow_plan(self._plan):
+            return self._invoke_with_fallback(method, arguments)
+
+    def _invoke_with_fallback(self, method: str, arguments: tuple) -> Any:
         """Call or lower the optimized function or, if only that works, the plain one."""
         key, leaves = self._flatten(arguments)
         # An error in tracing belongs to the function itself.
@@ -114,7 +127,10 @@ class Program:
                 self._variants[key] = self._rewrite(traced, arguments)
             if variant := self._variants[key]:
                 variant.function.await_compilation()
-                return getattr(variant.function.jitted, method)(*variant.select_inputs(leaves))
+                result = getattr(variant.function.jitted, method)(*variant.select_inputs(leaves))
+                if variant.expand and method == "__call__":
+                    return jax.tree.unflatten(variant.results, variant.expand(result))
+                return result
         except Exception as error:
             if "RESOURCE_EXHAUSTED" in str(error):
                 raise
@@ -132,10 +148,13 @@ class Program:
         constants = list_constants(traced)
         structure = jax.tree.structure(traced.out_info)
         used = [True] * len(program.invars)
+        expand = None
+        if self._defers_broadcasts:
+            program, expand = defer_broadcasts(program)
         # Without the rest of their states, two algorithms can share the evaluation of equal models.
         if not self._donated and unstable.dce_jaxpr.find():
             program, used = unstable.dce_jaxpr(program, [True] * len(program.outvars))
-        if sharding.mesh_platform(self._mesh) == "cpu" and not self._mesh.is_multi_process:
+        if self._plan.hardware.has_kernels and not self._mesh.is_multi_process:
             program = substitute_random_kernel(program, sharded=self._mesh.size > 1)
         is_large = any(constant.nbytes >= _LARGE for constant in constants)
         copies = [self._copy(constant) for constant in constants] if is_large else []
@@ -143,11 +162,12 @@ class Program:
 
         def run(*inputs: Any) -> Any:
             results = unstable.eval_jaxpr(program, inputs[:num_copies] or constants, *inputs[num_copies:])
-            return jax.tree.unflatten(structure, results)
+            return results if expand else jax.tree.unflatten(structure, results)
 
         run.__name__ = traced.fun_name
         donated = [num_copies + position for position in self._locate_donated_leaves(arguments)]
-        return _Variant(_FlatFunction(jax.jit(run, donate_argnums=donated, **self._options)), copies, used, structure)
+        function = _FlatFunction(jax.jit(run, donate_argnums=donated, **self._options))
+        return _Variant(function, copies, used, structure, expand)
 
     def _locate_donated_leaves(self, arguments: tuple) -> list[int]:
         numbers = [number for number in range(len(arguments)) if number not in self._static]
@@ -188,7 +208,8 @@ class Program:
         digest = hashlib.sha256(text.encode()).digest()
         context = self._mesh, repr(self._options), _describe_precision()
         functions: WeakValueDictionary[tuple, _FlatFunction] = compute_once(_FlatFunction, WeakValueDictionary)
-        key = digest, context, variant.results, *map(_describe_array, inputs)
+        structure = None if variant.expand else variant.results
+        key = digest, context, structure, *map(_describe_array, inputs)
         return functions.setdefault(key, variant.function)
 
     def _copy(self, constant: Any) -> jax.Array:

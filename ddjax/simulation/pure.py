@@ -8,12 +8,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.learning import infer_task
 from ddjax.simulation.accounting import find_count_limit
-from ddjax.simulation.divergence import init_divergence_monitor
+from ddjax.simulation.divergence import init_divergence_monitor, sample_private_rows
+from ddjax.simulation.loop import make_step
 from ddjax.simulation.metrics import Measures, evaluate_algorithm
-from ddjax.simulation.simulation import Totals, make_step
+from ddjax.simulation.totals import Totals
 from ddjax.types import Algorithm, Problem, Traffic
 
 
@@ -44,7 +45,8 @@ def compute_run_metrics(
         return carry, evaluate(*carry)
 
     state = algorithm.init(jax.random.fold_in(key, 0), problem)
-    carry = state, zeros._replace(watch=init_divergence_monitor(algorithm, state, problem))
+    sample = sample_private_rows(problem.private_counts, problem.private_indices)
+    carry = state, zeros._replace(watch=init_divergence_monitor(algorithm, state, problem, sample))
     parts = [jax.tree.map(jnp.atleast_1d, evaluate(*carry))]
     complete, rest = jnp.split(jnp.arange(rounds), [rounds - rounds % eval_every])
     for numbers in (complete.reshape(-1, eval_every), rest[None]):

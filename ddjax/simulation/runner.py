@@ -9,14 +9,16 @@ import numpy as np
 
 from ddjax.algorithms.events import Activity
 from ddjax.backend import host, unstable
+from ddjax.backend.keys import place_key
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.learning import infer_task
 from ddjax.simulation import accounting
 from ddjax.simulation.accounting import Bytes
-from ddjax.simulation.metrics import additional_scores
-from ddjax.simulation.simulation import Simulation, Snapshot, Totals, place_key, precompile
+from ddjax.simulation.metrics import Measures, additional_scores
+from ddjax.simulation.simulation import Simulation, complete_measures, launch_evaluation, precompile
 from ddjax.simulation.timing import add_activity
+from ddjax.simulation.totals import Snapshot, Totals
 from ddjax.types import Algorithm, Problem, Traffic
 
 # Seconds after which a live display should be updated; stopping the loop over rounds for an update costs next to
@@ -146,17 +148,14 @@ def iterate(
         precompile(simulation, "measure")
     if resume is None:
         with waiting_for("initializing the devices"):
-            precompile(simulation, "begin")
+            precompile(simulation, "init")
             state = simulation.init(key)
-            totals = simulation.begin(state)
         with waiting_for("compiling the evaluation"):
             simulation.lower("measure").compile()
-        messages = accounting.as_counts(totals.info.messages)
         seconds_compile = time.perf_counter() - start
         start = time.perf_counter()
-        last = _evaluate_state(simulation, state, messages, None, 0, None, 0.0)
+        snapshot, last = _evaluate_start(simulation, state)
         seconds_evaluate = time.perf_counter() - start
-        snapshot = Snapshot(state, messages, totals, 0.0)
     else:
         snapshot, last = resume
     yield snapshot, last
@@ -171,7 +170,7 @@ def iterate(
     host.release_freed_memory()
     seconds_compile += time.perf_counter() - start
     progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
-    pace = 1
+    pace = block = simulation.plan.block
     while rounds_done < rounds:
         stop = min((last.round // eval_every + 1) * eval_every, rounds)
         while rounds_done < stop:
@@ -184,7 +183,7 @@ def iterate(
                 state, totals = simulation.advance(key, state, totals, until)
             elapsed = time.perf_counter() - start
             seconds += elapsed
-            pace = adapt_pace(until - rounds_done, elapsed)
+            pace = adapt_pace(until - rounds_done, elapsed, block)
             rounds_done = until
             progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
         snapshot, last = close_interval(simulation, Snapshot(state, messages, totals, seconds), rounds_done, last)
@@ -192,9 +191,22 @@ def iterate(
         yield snapshot, last
 
 
-def adapt_pace(rounds: int, seconds: float) -> int:
-    """Return how many rounds to run before the next pause, given the time that the last `rounds` took."""
-    return max(1, min(8 * rounds, int(rounds * _PACE / max(seconds, 1e-9))))
+def adapt_pace(rounds: int, seconds: float, block: int) -> int:
+    """Return how many rounds to run before the next pause, given the time that the last `rounds` took.
+
+    Pauses lie between whole blocks, so that timing never decides which of the two loops computes a round.
+    """
+    pace = min(8 * rounds, int(rounds * _PACE / max(seconds, 1e-9)))
+    return max(1, pace // block) * block
+
+
+def _evaluate_start(simulation: Simulation, state: Any) -> tuple[Snapshot, Evaluation]:
+    with waiting_for("evaluating round 0"):
+        results = jax.device_get(launch_evaluation(simulation, state))
+        measures, monitor = complete_measures(simulation, results, lambda: state)
+    messages, evaluation = summarize_start(simulation, measures, lambda: state)
+    totals = simulation.renew(simulation.zeros()._replace(watch=monitor))
+    return Snapshot(state, messages, totals, 0.0), evaluation
 
 
 def close_interval(
@@ -202,8 +214,11 @@ def close_interval(
 ) -> tuple[Snapshot, Evaluation]:
     """Evaluate a run after `round` rounds, and return a snapshot whose totals start again, with that evaluation."""
     state, messages, totals, seconds = snapshot
-    messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages, totals.carried))
-    evaluation = _evaluate_state(simulation, state, messages, totals, round, last, seconds)
+    with waiting_for(f"evaluating round {round:,}"):
+        results, sums = jax.device_get((launch_evaluation(simulation, state), totals))
+        measures, _ = complete_measures(simulation, results, lambda: state)
+    interval = Interval(round, sums, seconds, messages, last)
+    messages, evaluation = summarize_interval(simulation, measures, lambda: state, interval)
     return Snapshot(state, messages, simulation.renew(totals), seconds), evaluation
 
 
@@ -227,24 +242,46 @@ def _synchronize_stop(until: int, ended: bool, mesh: jax.sharding.Mesh) -> tuple
     return int(proposals[0, 0]), bool(proposals[:, 1].any())
 
 
+class Interval(NamedTuple):
+    """The rounds between two evaluations, on the host.
+
+    Attributes:
+      round: number of rounds done at its end.
+      totals: the totals of these rounds; `None` for the empty interval before the first round.
+      seconds: seconds of training up to its end.
+      messages: message counts up to its beginning.
+      last: evaluation at its beginning; `None` before the first round.
+    """
+
+    round: int
+    totals: Totals | None
+    seconds: float
+    messages: Traffic
+    last: Evaluation | None
+
+
 def _mean_per_step(steps: int, total: Any) -> float:
     return float(np.asarray(total).sum()) / steps if steps else float("nan")
 
 
-def _evaluate_state(
-    simulation: Simulation,
-    state: Any,
-    messages: Traffic,
-    totals: Totals | None,
-    round: int,
-    last: Evaluation | None,
-    seconds: float,
-) -> Evaluation:
-    """Evaluate a state; `totals` covers the rounds since the last evaluation, and is `None` in round 0."""
-    with waiting_for(f"evaluating round {round:,}"):
-        measures = simulation.measure(state)
-        info = totals and totals.info
-    steps = int(np.asarray(info.steps, np.int64).sum()) if info else 0
+def summarize_start(
+    simulation: Simulation, measures: Measures, get_state: Callable[[], Any]
+) -> tuple[Traffic, Evaluation]:
+    """Do what `summarize_interval` does, before the first round."""
+    messages = jax.tree.map(lambda leaf: np.zeros(leaf.shape, np.int64), simulation.shapes.messages)
+    return summarize_interval(simulation, measures, get_state, Interval(0, None, 0.0, messages, None))
+
+
+def summarize_interval(
+    simulation: Simulation, measures: Measures, get_state: Callable[[], Any], interval: Interval
+) -> tuple[Traffic, Evaluation]:
+    """Return the message counts and the evaluation at the end of an interval; few runs need their state for this."""
+    round, totals, seconds, messages, last = interval
+    info = totals and totals.info
+    steps = 0
+    if totals:
+        messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages, totals.carried))
+        steps = int(np.asarray(totals.info.steps, np.int64).sum())
     evaluation = Evaluation(
         round,
         infer_task(simulation.problem.y).metric,
@@ -264,15 +301,19 @@ def _evaluate_state(
     )
     if evaluation.metric in evaluation.undefined and np.isnan(evaluation.score).all():
         raise InputError(f"your metric {evaluation.metric} is the main score, but it is NaN for every device")
-    return add_simulated_time(simulation, state, evaluation, last, totals)
+    return messages, add_simulated_time(simulation, get_state, evaluation, last, totals)
 
 
 def add_simulated_time(
-    simulation: Simulation, state: Any, evaluation: Evaluation, last: Evaluation | None, totals: Totals | None
+    simulation: Simulation,
+    get_state: Callable[[], Any],
+    evaluation: Evaluation,
+    last: Evaluation | None,
+    totals: Totals | None,
 ) -> Evaluation:
     """Return `evaluation` with its simulated time and energy, if the simulation has a clock."""
-    if isinstance(activity := getattr(state, "activity", None), Activity):
-        return add_activity(evaluation, activity, simulation.problem.timing, simulation.reference_bytes)
+    if isinstance(getattr(simulation.shapes.state, "activity", None), Activity):
+        return add_activity(evaluation, get_state().activity, simulation.problem.timing, simulation.reference_bytes)
     timing = simulation.timing
     return timing.timed(evaluation, last, totals, simulation.reference_bytes) if timing else evaluation
 

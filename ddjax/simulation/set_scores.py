@@ -12,7 +12,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
+from ddjax.backend.purposes import tracing_for
 from ddjax.errors import InputError
 from ddjax.learning.batch_axes import OutputShapes
 from ddjax.learning.own_loss import TEST_MINIBATCH, Score, divide_test_set
@@ -23,8 +24,8 @@ from ddjax.simulation.scoring import find_scorer
 from ddjax.types import Algorithm, Learner, Problem, PyTree
 
 
-def add_set_scores(measures: Measures, simulation: Any, state: Any) -> Measures:
-    """Add the scores by a user's functions of whole test sets, for the state of a `Simulation`.
+def add_set_scores(measures: Measures, simulation: Any, get_state: Callable[[], Any]) -> Measures:
+    """Add the scores by a user's functions of whole test sets, for the state of a `Simulation` that `get_state` gives.
 
     Raises:
       InputError: a NumPy metric fails, or the algorithm hides its models.
@@ -37,7 +38,7 @@ def add_set_scores(measures: Measures, simulation: Any, state: Any) -> Measures:
             functions.pop(OWN_TASK.metric, None)
         if not functions or getattr(measures, main) is None:
             continue
-        rows = np.array([*_score_devices(simulation, state, ending, functions)])
+        rows = np.array([*_score_devices(simulation, get_state(), ending, functions)])
         is_scored = np.ones(len(rows), bool) if scored is None else np.asarray(scored)
         rows[~is_scored] = np.nan
         for name, scores in zip(functions, rows.T, strict=True):
@@ -142,7 +143,7 @@ def _make_forward(group: int, ending: str) -> Callable[..., tuple[PyTree, PyTree
         params = models.devices.params
         if not models.is_shared:
             params = jax.tree.map(lambda leaf: leaf[member], params)
-        with strategies.tracing_for("evaluation"):
+        with tracing_for("evaluation"):
             return _compute_outputs(models.group.learner, params, _select_test_set(problem, ending)[0], rows)
 
     return forward

@@ -3,162 +3,46 @@
 import copy
 import dataclasses
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend import sharding, strategies, unstable
+from ddjax.backend import sharding, unstable
+from ddjax.backend.accelerators import runs_on_host
+from ddjax.backend.cores import has_idle_cores
 from ddjax.backend.eager import abstract_key, infer_shapes, is_eager, mute_debugging
-from ddjax.backend.footprint import operation_count
+from ddjax.backend.footprint import operation_count, unpadded_bytes
+from ddjax.backend.keys import place_key
 from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import allow_rank_promotion, check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
+from ddjax.backend.plan import RoundShapes, current_plan, follow_plan, make_plan
 from ddjax.backend.state_layout import StateLayout
 from ddjax.backend.unstable import (
     list_constants,
     open_program,
 )
 from ddjax.backend.waits import waiting_for
-from ddjax.errors import DivergedError, InputError
+from ddjax.errors import DivergedError
 from ddjax.networks import Faulty
-from ddjax.simulation.accounting import add_counts, check_message_kinds
-from ddjax.simulation.divergence import FACTOR, DivergenceMonitor, init_divergence_monitor
+from ddjax.simulation.accounting import check_message_kinds
+from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor
+from ddjax.simulation.evaluation import EvaluationInputs, evaluate_models, expand_results, prepare_evaluation
 from ddjax.simulation.faults import with_faults
-from ddjax.simulation.metrics import Measures, class_weights, evaluate_algorithm
+from ddjax.simulation.loop import Course, make_step, repeat_rounds, replace_round
+from ddjax.simulation.metrics import Measures
 from ddjax.simulation.programs import Program
 from ddjax.simulation.set_scores import add_set_scores
 from ddjax.simulation.timing import Timing
+from ddjax.simulation.totals import Snapshot, Totals, infer_totals_shapes, make_zero_totals
 from ddjax.stacked import tree_shapes
-from ddjax.types import INVALID_TARGETS, Algorithm, Info, Problem, Traffic
+from ddjax.types import Algorithm, Info, Problem
 
 ProgramName = Literal["init", "begin", "advance", "measure"]
-_ACCURATE_STEPS = 1000  # up to which plain sums in float32 keep five digits
-
-
-def _add_with_error(large: jax.Array, small: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return a sum, and the part of `small` that its rounding has lost, as in Kahan's summation."""
-    total = large + small
-    return total, small - (total - large)
-
-
-class Totals(NamedTuple):
-    """Statistics that are accumulated over the rounds since the last evaluation.
-
-    Attributes:
-      info: losses, optimizer steps and message counts, summed over these rounds.
-      watch: divergence monitor, which follows the private losses over the whole run.
-      failed: `[N]` whether each device had diverged after the last round.
-      times: `[N, P]` simulated times of the devices under `P` hardware profiles, relative to the slowest device's time
-        at the last evaluation; `None` if the simulation has no `Timing`.
-      trained: `[N]` number of rounds in which each device took optimizer steps; `None` if the simulation has no
-        `Timing`.
-      loss_errors: name of a loss in `info` → `[N]` what rounding has cut off from its sum.
-      time_errors: `[N, P]` what rounding has cut off from `times`; `None` if the simulation has no `Timing`.
-      carried: the second word of the message counts in `info`; `accounting.as_counts` joins the two.
-    """
-
-    info: Info
-    watch: DivergenceMonitor
-    failed: jax.Array
-    times: Any = None
-    trained: Any = None
-    loss_errors: Any = None
-    time_errors: Any = None
-    carried: Any = None
-
-    def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> Totals:
-        """Return the totals after adding one more round, whose metrics are `info`."""
-        watch = self.watch.follow(info)
-        failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
-        totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
-        if self.carried is not None:
-            messages, carried = add_counts(self.info.messages, self.carried, info.messages)
-            totals = totals._replace(info=totals.info._replace(messages=messages), carried=carried)
-        if self.loss_errors is not None:
-            totals = self._add_losses_accurately(totals, info)
-        if timing is None:
-            return totals
-        totals = totals._replace(trained=self.trained + (info.steps > 0))
-        if self.time_errors is None:
-            return totals._replace(times=timing.after(self.times, info, message_bytes))
-        origin = jnp.where(self.trained.max() > _ACCURATE_STEPS, self.times.max(0), 0)
-        ends = timing.after(self.times - origin + self.time_errors, info, message_bytes)
-        times, errors = _add_with_error(origin, ends)
-        return totals._replace(times=times, time_errors=errors)
-
-    def _add_losses_accurately(self, totals: Totals, info: Info) -> Totals:
-        sums: dict[str, Any] = {}
-        errors = {}
-        for name, error in self.loss_errors.items():
-            sums[name], error = _add_with_error(getattr(self.info, name), getattr(info, name) + error)
-            errors[name] = jnp.where(self.info.steps > _ACCURATE_STEPS, error, 0)
-        return totals._replace(info=totals.info._replace(**sums), loss_errors=errors)
-
-    def check(self, round: Any) -> None:
-        """Raise `DivergedError` if a device had diverged after the last round, whose number is `round`."""
-        if (failed := np.asarray(self.failed)).any():
-            device = int(failed.argmax())
-            level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
-            if np.asarray(self.info.loss)[device] == np.asarray(self.info.distillation_loss)[device] == INVALID_TARGETS:
-                raise InputError(
-                    f"in round {int(round)}, net.distill got negative targets, but its default loss needs "
-                    "probabilities; apply a softmax to logits, or pass your own loss"
-                )
-            if np.asarray(self.info.distillation_loss)[device] == INVALID_TARGETS:
-                raise DivergedError(int(round), device, has_nan_targets=True)
-            if not np.isfinite(level):
-                is_first_step = int(round) == 1 and np.asarray(self.info.steps)[device] == 1
-                raise DivergedError(int(round), device, is_untrained=is_first_step)
-            raise DivergedError(int(round), device, level, start, has_exploded=level <= FACTOR * start)
-
-
-class Snapshot(NamedTuple):
-    """State from which a run continues.
-
-    Attributes:
-      state: state of the algorithm.
-      messages: numbers of messages sent from round 0 to the last evaluation, as int64 arrays on the host.
-      totals: losses, steps and message counts accumulated since that evaluation.
-      seconds_train: seconds spent on training rounds so far, as in `Evaluation`.
-    """
-
-    state: Any
-    messages: Traffic
-    totals: Totals
-    seconds_train: float
-
-
-def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) -> Callable[..., tuple[Any, Totals]]:
-    """Make the body of every loop over rounds, from the function `round(key, state, problem, hyperparameters)`."""
-
-    def step(
-        key: jax.Array, state: Any, totals: Totals, problem: Problem, values: Any, timing: Timing | None
-    ) -> tuple[Any, Totals]:
-        # The key follows from the round's number, so results do not depend on where a run is interrupted.
-        key = jax.random.fold_in(key, state.round)
-        state, info = round(key, state, problem, values)
-        if timing:
-            timing = timing.with_jitter(key)
-        return state, totals.after(info, timing, message_bytes)
-
-    return step
-
-
-def _infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
-    """Return the shapes of the `Totals` of a run, given the shapes of a round's `info`."""
-    failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
-    wide = jax.tree.map(lambda x: x.update(dtype=x.dtype if x.dtype.itemsize >= 4 else jnp.int32), info.messages)
-    carried = jax.tree.map(lambda x: x.update(dtype=jnp.int32), wide)
-    totals = Totals(info._replace(messages=wide), DivergenceMonitor(info.loss, info.loss), failed, carried=carried)
-    if info.loss.dtype == info.distillation_loss.dtype == jnp.float32:
-        totals = totals._replace(loss_errors={"loss": info.loss, "distillation_loss": info.distillation_loss})
-    if timing:
-        times = tree_shapes(timing.step)
-        totals = totals._replace(times=times, trained=info.steps, time_errors=times)
-    return totals
+_EXPANDED_ON_HOST = 2**26  # bytes of a state that the host builds faster than XLA compiles a program for it
 
 
 class Core(NamedTuple):
@@ -168,16 +52,18 @@ class Core(NamedTuple):
       source: the argument `algorithm` of the simulation.
       make: function that builds the algorithm from hyperparameters, which may be traced.
       compiles_values: whether the hyperparameters are constants of the programs.
+      init: function `(key, problem, hyperparameters) → state`; `None` if a part of the initialization cannot be traced.
       step: one round; see `make_step`.
-      loop_options: compiler options for a loop over rounds.
+      measure: function `(state, problem, hyperparameters, inputs)`; see `evaluate_models`.
       derived: cache for the further programs, shared by all simulations with the same compiled code.
     """
 
     source: Any
     make: Callable[[Any], Algorithm]
     compiles_values: bool
+    init: Callable[..., Any] | None
     step: Callable[..., tuple[Any, Totals]]
-    loop_options: dict[str, Any]
+    measure: Callable[..., tuple[Measures, DivergenceMonitor]]
     derived: dict[Any, Any]
 
 
@@ -207,7 +93,7 @@ class _AlgorithmMaker:
         algorithm = self.built or self.source
         if not isinstance(algorithm, Algorithm):
             algorithm = algorithm(self.values if self.compiles_values else traced)
-            is_on_cpu = sharding.mesh_platform(self.mesh) == sharding.mesh_platform() == "cpu"
+            is_on_cpu = runs_on_host(self.mesh) and runs_on_host()
             if self.compiles_values and self.mesh.size > 1 and is_on_cpu:
                 self.built = algorithm
         return with_faults(algorithm) if self.is_faulty else algorithm
@@ -243,6 +129,9 @@ class Simulation:
       inspects: whether to trace the algorithm twice, to detect impure user code, such as calls of `np.random` or Python
         counters.
 
+    Attributes:
+      plan: how the programs use the hardware; see `backend.plan`.
+
     Raises:
       InputError: if the algorithm rejects the problem, or if JAX cannot trace the user's code in the algorithm.
 
@@ -272,7 +161,10 @@ class Simulation:
         compiles_values = compiles_values or self.mesh.is_multi_process
         is_faulty = isinstance(problem.network, Faulty)
         self._make = _AlgorithmMaker(algorithm, hyperparameters, self.mesh, compiles_values, is_faulty)
-        with explain_mistakes():
+        self.plan = current_plan(self.mesh)
+        self._is_in_sweep = is_sharing() and self.mesh.size == 1
+        self._always_averages = self._is_in_sweep and not inspects
+        with explain_mistakes(), follow_plan(self.plan):
             algorithm = self._current = self._make(hyperparameters)
             algorithm.check(problem)
             self.message_bytes = algorithm.message_bytes(problem)
@@ -282,13 +174,13 @@ class Simulation:
             self._groups = group_sizes(state, problem)
             self.problem = place_problem(problem, self.mesh, self._groups)
             # The runs of a sweep share arrays, which `with_problem` recognizes here and does not place again.
-            self._unplaced = problem if is_sharing() and self.mesh.size == 1 else ()
+            self._unplaced = problem if self._is_in_sweep else ()
             self.traced = self._trace_with_fallback(state, inspects)
-        self._weights = self._place(class_weights(self.problem.y_test))
+        self._evaluation_inputs = self._place(prepare_evaluation(self.problem))
         info = self.traced.out_info[1]
         check_message_kinds(info.messages, self.message_bytes)
         self.timing = timing and self._place(timing)
-        self.shapes = Snapshot(state, info.messages, _infer_totals_shapes(info, timing), 0.0)
+        self.shapes = Snapshot(state, info.messages, infer_totals_shapes(info, timing), 0.0)
         self._compile(self.traced)
 
     def reads_reference(self) -> bool:
@@ -344,12 +236,16 @@ class Simulation:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
         round = jax.jit(partial(self._make.round))  # a new function, for which JAX has no earlier trace
         key = abstract_key()
-        with waiting_for("tracing a round"), jax.set_mesh(self.mesh):
+        with waiting_for("tracing a round"), jax.set_mesh(self.mesh), follow_plan(self.plan):
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
 
     def _compile(self, traced: jax.stages.Traced) -> None:
         """Set up the jitted programs around the `traced` round; each is compiled when it is first called."""
         make = self._make
+        always_averages = self._always_averages
+        operations = operation_count(open_program(traced))
+        shapes = RoundShapes(operations, traced.out_info[1].loss.size, has_idle_cores(len(self.mesh.local_devices)))
+        plan = self.plan = make_plan(self.plan.hardware, self.plan.memory, shapes)
         rules = StateLayout(self.mesh, {sum(self._groups), *self._groups}, self._current.extras.get("shared", ()))
         layout = self.layout = rules.between_calls(self.shapes.state)
         replicated = sharding.replicated_sharding(self.mesh)
@@ -359,8 +255,8 @@ class Simulation:
         def init(key, problem, hyperparameters):
             return rules.constrain(make(hyperparameters).init(jax.random.fold_in(key, 0), problem))
 
-        def measure(state, problem, hyperparameters, weights):
-            return evaluate_algorithm(make(hyperparameters), rules.constrain(state), problem, weights)
+        def measure(state, problem, hyperparameters, inputs):
+            return evaluate_models(make(hyperparameters), rules.constrain(state), problem, inputs, always_averages)
 
         def apply(function, state, problem, hyperparameters, *arguments):
             return function(make(hyperparameters), rules.constrain(state), problem, *arguments)
@@ -370,44 +266,37 @@ class Simulation:
         def advance(key, state, totals, problem, hyperparameters, until, timing):
             key = jax.random.fold_in(key, 1)  # `init` uses the key 0
 
-            def continues(carry):
-                state, totals = carry
-                return (state.round < until) & ~totals.failed.any()
+            def run_round(course: Course) -> Course:
+                state, totals = step(
+                    key, rules.constrain(course.state), course.totals, problem, hyperparameters, timing
+                )
+                state = rules.constrain(state)
+                if plan.block == 1:  # no round follows the one in which the run diverges
+                    return Course(state.round, state, totals, state.round)
+                return course.after(state, totals)
 
-            def run_round(carry):
-                state, totals = carry
-                state, totals = step(key, rules.constrain(state), totals, problem, hyperparameters, timing)
-                return rules.constrain(state), totals
+            start = Course(state.round, rules.constrain(state), totals, state.round)
+            course = repeat_rounds(run_round, start, until, plan.block)
+            return rules.constrain(replace_round(course.state, course.end)), course.totals
 
-            state, totals = jax.lax.while_loop(continues, run_round, (rules.constrain(state), totals))
-            return rules.constrain(state), totals
-
-        platform = sharding.mesh_platform(self.mesh)
-        operations = operation_count(open_program(traced))
-        devices = traced.out_info[1].loss.size
-        # Optimization costs compile time, which pays off only for a program that runs often.
-        init_options = strategies.one_shot_compiler_options(platform)
-        measure_options = strategies.evaluation_compiler_options(platform, operations)
-        watch_options = measure_options | strategies.one_shot_compiler_options(platform, level=0)
-        loop_options = strategies.loop_compiler_options(platform, operations, devices)
-        loop_options |= strategies.sharded_compiler_options(platform, len(self.mesh.local_devices))
-
-        self._core = Core(make.source, make, make.compiles_values, step, loop_options, {})
-        compiled = partial(Program, mesh=self.mesh)
-        self._init = compiled(init, out_shardings=layout, compiler_options=init_options)
-        watch = partial(apply, init_divergence_monitor)
-        self._watch = compiled(watch, out_shardings=replicated, compiler_options=watch_options)
-        self._measure = compiled(measure, out_shardings=replicated, compiler_options=measure_options)
-        self._apply = compiled(apply, static_argnums=(0,), out_shardings=replicated)
-        # The number of rounds is an input, so a run of another length needs no new compilation. The state is donated,
-        # so it is updated in place.
+        traceable_init = None if "start" in self._current.extras else init
+        self._core = Core(make.source, make, make.compiles_values, traceable_init, step, measure, {})
+        compiled = partial(Program, mesh=self.mesh, plan=plan, out_shardings=replicated)
+        state_bytes = sum(map(unpadded_bytes, jax.tree.leaves(self.shapes.state)))
+        if self._is_in_sweep and state_bytes <= _EXPANDED_ON_HOST:
+            self._init = compiled(init, defers_broadcasts=True, compiler_options=plan.once_options)
+        else:
+            self._init = compiled(init, out_shardings=layout, compiler_options=plan.once_options)
+        self._watch = compiled(partial(apply, init_divergence_monitor), compiler_options=plan.trivial_options)
+        self._measure = compiled(measure, compiler_options=plan.evaluation_options)
+        self._apply = compiled(apply, static_argnums=(0,))
+        # The state is donated, so it is updated in place. The totals are not, so that `renew` can reuse its zeros.
         self._advance = compiled(
-            advance,
-            donate_argnums=(1, 2),
-            out_shardings=(layout, replicated),
-            compiler_options=loop_options,
+            advance, donate_argnums=(1,), out_shardings=(layout, replicated), compiler_options=plan.loop_options
         )
-        self._record = compiled(lambda state, problem, measure: measure(state, problem), static_argnums=(2,))
+        self._record = Program(
+            lambda state, problem, measure: measure(state, problem), self.mesh, static_argnums=(2,), plan=plan
+        )
 
     def fits(self, problem: Problem) -> bool:
         """Decide whether a problem, once placed on the mesh, has the shapes for which this simulation was compiled."""
@@ -440,8 +329,9 @@ class Simulation:
                 "other hyperparameters only if they are no constants of its programs"
             )
         clone = copy.copy(self)
-        clone._current = self._make(hyperparameters)
-        clone._weights = self._place(class_weights(placed.y_test))
+        with follow_plan(self.plan):
+            clone._current = self._make(hyperparameters)
+        clone._evaluation_inputs = self._place(prepare_evaluation(placed))
         clone._current.check(problem)
         if self._unplaced:
             clone._unplaced = problem
@@ -484,9 +374,9 @@ class Simulation:
         inputs = self.problem, self.hyperparameters
         state = self._place(self.shapes.state, self.layout)
         if program == "begin":
-            return self._watch, (state, *inputs)
+            return self._watch, (state, *inputs, self._evaluation_inputs.rows)
         if program == "measure":
-            return self._measure, (state, *inputs, self._weights)
+            return self._measure, (state, *inputs, self._evaluation_inputs)
         key = self._place(abstract_key())
         if program == "init":
             return self._init, (key, *inputs)
@@ -507,30 +397,27 @@ class Simulation:
         Raises:
           DivergedError: if soft decisions are NaN or infinite although the last loss was finite.
         """
-        with jax.set_mesh(self.mesh):
-            measures = self._measure(self._place(state, self.layout), self.problem, self.hyperparameters, self._weights)
-        if not (finite := np.asarray(measures.finite)).all():
-            raise DivergedError(int(state.round), int(finite.argmin()))
-        return add_set_scores(measures, self, state)
+        results = jax.device_get(launch_evaluation(self, state))
+        return complete_measures(self, results, lambda: state)[0]
+
+    @cached_property
+    def _zeros(self) -> Totals:
+        return self._place(make_zero_totals(self.shapes.totals))
 
     def zeros(self) -> Totals:
         """Return `Totals` whose sums are zero, and whose divergence monitor accepts any finite loss."""
-        zeros = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), self.shapes.totals)
-        return self._place(zeros._replace(watch=zeros.watch._replace(start=zeros.watch.start + np.inf)))
+        return self._zeros
 
     def renew(self, totals: Totals) -> Totals:
         """Reset the sums in `totals` after an evaluation, but keep the divergence monitor and the simulated times."""
-        renewed = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), totals)._replace(watch=totals.watch)
-        if self.timing:
-            times = np.asarray(totals.times)
-            renewed = renewed._replace(times=times - times.max(0))  # small values keep their precision in float32
-        return renewed if isinstance(totals.failed, np.ndarray) else self._place(renewed)
+        return self._place(totals.restart(self._zeros))
 
     def begin(self, state: Any) -> Totals:
         """Return the initial `Totals` of a run; the losses of `state` become the baseline for detecting divergence."""
         state = self._place(state, self.layout)
         with jax.set_mesh(self.mesh):
-            return self.zeros()._replace(watch=self._watch(state, self.problem, self.hyperparameters))
+            monitor = self._watch(state, self.problem, self.hyperparameters, self._evaluation_inputs.rows)
+        return self._zeros._replace(watch=monitor)
 
     def apply(self, function: Callable[..., Any], state: Any, *arguments: Any) -> Any:
         """Compute `function(algorithm, state, problem, *arguments)`; each function is compiled once."""
@@ -539,7 +426,7 @@ class Simulation:
             return self._apply(function, placed, self.problem, self.hyperparameters, *arguments)
 
     def advance(self, key: jax.Array, state: Any, totals: Totals, until: int) -> tuple[Any, Totals]:
-        """Run until `until` rounds are done in total; the buffers of `state` and `totals` are donated.
+        """Run until `until` rounds are done in total; the buffers of `state` are donated.
 
         Round `t` (from 0) uses `fold_in(fold_in(key, 1), t)`, so no result depends on where a run is interrupted.
 
@@ -609,6 +496,34 @@ def precompile(simulation: Simulation, *programs: ProgramName) -> None:
                 function.precompile(*arguments)
 
 
+def get_evaluation_inputs(simulation: Simulation) -> EvaluationInputs:
+    """Return the last argument of the simulation's `Core.measure`."""
+    return simulation._evaluation_inputs
+
+
+def launch_evaluation(simulation: Simulation, state: Any) -> tuple[Measures, DivergenceMonitor]:
+    """Call the compiled evaluation, without waiting for its results; `complete_measures` takes them on the host."""
+    placed = simulation._place(state, simulation.layout)
+    with jax.set_mesh(simulation.mesh):
+        return simulation._measure(
+            placed, simulation.problem, simulation.hyperparameters, simulation._evaluation_inputs
+        )
+
+
+def complete_measures(
+    simulation: Simulation, results: tuple[Measures, DivergenceMonitor], get_state: Callable[[], Any]
+) -> tuple[Measures, DivergenceMonitor]:
+    """Turn the fetched results of an evaluation into those of `Simulation.measure`; few runs need their state for this.
+
+    Raises:
+      DivergedError: as in `Simulation.measure`.
+    """
+    measures, monitor = expand_results(*results, simulation.algorithm, len(simulation.problem.private_counts))
+    if not measures.finite.all():
+        raise DivergedError(int(get_state().round), int(measures.finite.argmin()))
+    return add_set_scores(measures, simulation, get_state), monitor
+
+
 def count_constant_bytes(simulation: Simulation) -> int:
     """Count the bytes that a simulation holds besides its data, such as frozen parameters and initial weights."""
     arrays = jax.tree.leaves((list_constants(simulation.traced), simulation.hyperparameters))
@@ -618,7 +533,8 @@ def count_constant_bytes(simulation: Simulation) -> int:
 def drop_data(simulation: Simulation) -> Simulation:
     """Return a simulation that has the programs but only the shapes of the data, which `with_problem` replaces."""
     clone = copy.copy(simulation)
-    clone.problem, clone._weights = tree_shapes((simulation.problem, simulation._weights))
+    clone.problem, clone._evaluation_inputs = tree_shapes((simulation.problem, simulation._evaluation_inputs))
+    vars(clone).pop("_zeros", None)
     clone._unplaced = ()
     return clone
 
@@ -633,12 +549,3 @@ def vary_hyperparameters(simulation: Simulation, hyperparameters: Any) -> Simula
     clone = copy.copy(simulation)
     clone.hyperparameters = hyperparameters
     return clone
-
-
-def place_key(key: jax.Array, mesh: jax.sharding.Mesh) -> jax.Array:
-    """Put a PRNG key on every accelerator of a mesh."""
-    replicated = sharding.replicated_sharding(mesh)
-    if getattr(key, "sharding", None) == replicated and not key.shape:
-        return key
-    bits = sharding.place_on_mesh(np.asarray(jax.random.key_data(key)), replicated)
-    return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(key))

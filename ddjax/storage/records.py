@@ -10,6 +10,8 @@ import jax
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.consensus.rule import ConsensusRule
+from ddjax.backend.accelerators import describe_backend
+from ddjax.backend.plan import follow_plan, store_plan
 from ddjax.changes.trace_changes import TRACES
 from ddjax.changes.traces import trace_users_code
 from ddjax.errors import InputError
@@ -18,8 +20,10 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import device_groups
 from ddjax.experiments.result_rows import find_scored_server_model
 from ddjax.experiments.weaknesses import describe_weaknesses
+from ddjax.learning.population import find_training_chunk
 from ddjax.models import MODELS
 from ddjax.models.build import resolve_convolution
+from ddjax.networks.topology import name_mixing_strategy
 from ddjax.settings.extensions import include_digests
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.objects import object_digests, record_identities
@@ -61,6 +65,7 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
         **({"identities": identities} if (identities := record_identities(settings.values())) else {}),
         **({TRACES: traces} if is_stored and (traces := trace_users_code(experiment)) else {}),
         "data": metadata,
+        "plan": describe_plan(experiment),
         "revision": REVISION,
         "format": FORMAT,
         **describe_environment(),
@@ -93,13 +98,32 @@ def _find_convolution(experiment: Experiment) -> str:
     names = [group.model for group in device_groups(settings)]
     if settings.proxy:
         names.append(settings.proxy)
-    with jax.set_mesh(experiment.simulation.mesh), execution.precision_scope(settings):
+    with follow_plan(experiment.simulation.plan), execution.precision_scope(settings):
         return resolve_convolution(settings.convolution) if any(MODELS[name].convolutional for name in names) else ""
+
+
+def describe_plan(experiment: Experiment) -> dict[str, Any]:
+    """Return the execution plan of a run, with what it has decided for the run's models and graph.
+
+    A chunk of `None` means as many devices as fit into an eighth of the plan's memory.
+    """
+    simulation = experiment.simulation
+    population = experiment.population
+    with jax.set_mesh(simulation.mesh), follow_plan(simulation.plan):
+        chunks = [find_training_chunk(population, group) for group in population.groups]
+        mixing = name_mixing_strategy(simulation.problem.network) if simulation.message_bytes.peer else None
+    decisions = {
+        "chunks": chunks,
+        "micro_batches": [group.learner.micro_batch for group in population.groups],
+        "convolution": _find_convolution(experiment) or None,
+        "mixing": mixing,
+    }
+    return decisions | store_plan(simulation.plan)
 
 
 def describe_environment() -> dict:
     """Return the versions of packages, JAX's options for random numbers, and the backend."""
-    return {"versions": package_versions(), "prng": read_prng_options(), **execution.backend_metadata()}
+    return {"versions": package_versions(), "prng": read_prng_options(), **describe_backend()}
 
 
 def read_prng_options() -> dict[str, Any]:

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from ddjax.backend.accelerators import describe_backend
+from ddjax.backend.plan import ExecutionPlan, restore_plan
 from ddjax.changes.code_changes import check_code, read_record
 from ddjax.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.changes.readings import changed_reading
@@ -16,7 +18,6 @@ from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.derived import SCHEDULE_SETTINGS
-from ddjax.experiments.construction.execution import backend_metadata
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
@@ -132,9 +133,18 @@ def recorded_strategies(settings: Record) -> dict[str, Any] | None:
     if not (settings.resume and settings.output_dir):
         return None
     config = saved_config(Path(settings.output_dir).expanduser())
-    if not config["flags"]["autotune"] or any(config[name] != value for name, value in backend_metadata().items()):
+    if not config["flags"]["autotune"] or not _has_equal_hardware(config):
         return None
     return {name: value for name, value in list_derived(config).items() if name in STRATEGIES}
+
+
+def _has_equal_hardware(record: Mapping[str, Any]) -> bool:
+    return all(record[name] == value for name, value in describe_backend().items())
+
+
+def find_stored_plan(record: Mapping[str, Any]) -> ExecutionPlan | None:
+    """Return the execution plan in a run's `config.json` or checkpoint, if it was made for equal hardware."""
+    return restore_plan(record["plan"]) if "plan" in record and _has_equal_hardware(record) else None
 
 
 @contextlib.contextmanager

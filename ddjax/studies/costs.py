@@ -13,7 +13,7 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning.population import FIRST_GRADIENT, FURTHER_GRADIENT
 from ddjax.simulation import Evaluation, accounting
 from ddjax.simulation.runner import add_simulated_time
-from ddjax.simulation.simulation import Totals
+from ddjax.simulation.totals import Totals
 
 
 class CostMeter:
@@ -41,7 +41,7 @@ class CostMeter:
         self._steps += totals.info.steps
         traffic = accounting.count_bytes(self._messages, simulation.message_bytes, simulation.problem.network)
         unscored = Evaluation(round, "", np.zeros(0), 0.0, 0.0, 0.0, 0.0, int(self._steps.sum()), traffic, 0.0)
-        self._last = add_simulated_time(simulation, state, unscored, self._last, totals)
+        self._last = add_simulated_time(simulation, lambda: state, unscored, self._last, totals)
         batch = population.batch_size or sizes
         if population.local_epochs:  # the last minibatch of an epoch is smaller
             batch = sizes / np.ceil(sizes / batch)

@@ -13,6 +13,7 @@ import numpy as np
 from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.backend import sharding
+from ddjax.backend.keys import make_key
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.sparse import is_sparse
@@ -133,7 +134,7 @@ def measure_runs(
     points = _list_points(settings, study)
     constants = solved.constants if solved else {}
     measure = _compile_measure(cell, experiment, solved, study.measure_at)
-    initial = measure(experiment.simulation.init(jax.random.key(settings.seed)), {})[0].get(study.error, math.nan)
+    initial = measure(experiment.simulation.init(make_key(settings.seed)), {})[0].get(study.error, math.nan)
     start = partial(Trials, study, solved, initial, progress)
     ranges = find_ranges(cell, study, constants.get("smoothness") or 1.0)
     keys = {field.name: key for key, field in select_parameters(settings).items()}

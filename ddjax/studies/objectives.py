@@ -10,6 +10,7 @@ import jax
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from ddjax.backend.keys import make_key
 from ddjax.backend.memo import compute_once
 from ddjax.backend.muting import share_between_threads
 from ddjax.backend.precision import prefer_float64_hardware
@@ -156,7 +157,7 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
         raise InputError(f"{study.error} needs a known optimum, but {reason}; use --error=gradient_norm_sq")
     if not is_convex(name):
         return SolvedObjective(jax.device_put(objective), learner, {}, {})
-    state = jax.device_get(simulation.init(jax.random.key(settings.seed)))
+    state = jax.device_get(simulation.init(make_key(settings.seed)))
     arrays = jax.tree.map(_to_double, (extract_model(state), objective))
     key = _solve, _identify_model(experiment), digest_arrays(jax.tree.leaves(arrays))
     with prefer_float64_hardware(), _use_one_blas_thread():

@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.precision import supports_float64
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.backend.waits import waiting_for
 from ddjax.changes.stored_code import mask_formula
@@ -206,7 +207,7 @@ def prepare_study(request: GivenSettings, folder: Path, reporter: Reporter) -> G
     precisions = {run.get("precision") for run in stored.runs.values()}
     if precisions == {"float32"}:
         reporter.say("note: this study continues in float32, in which it began")
-    elif precisions != {"float64"} and _call_with_jax(request, reporter, jax.default_backend) == "tpu":
+    elif precisions != {"float64"} and not _call_with_jax(request, reporter, supports_float64):
         reporter.say("note: this study uses float32, because TPUs support float64 only in part")
     else:
         return request

@@ -7,14 +7,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ddjax.backend import sharding
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.simulation.memory import estimate_run_memory
 from ddjax.studies.trials import Trials
 
 _FIRST_GRID, _FURTHER_GRID = 16, 5  # values of the first tuned setting, and of each further one
-_CPU_WIDTH = 4  # more trials at a time are no faster on a CPU, and the slowest keeps all others running
-_CACHED_PARAMETERS = 2**19  # of all devices, above which a CPU is fastest with one trial at a time
 _BATCH_BYTES = 2**32
 _RESOLUTION = 1.1  # ratio of neighbouring values at which a search ends
 
@@ -35,11 +32,9 @@ Scores = dict[Point, TrialResult]
 def choose_width(experiment: Experiment, requested: int) -> int:
     """Return how many trials to train at a time: `requested`, or as many as pay and take a few gigabytes."""
     fitting = max(1, _BATCH_BYTES // estimate_run_memory(experiment.simulation)[1])
-    is_cached = experiment.population.size * max(experiment.population.parameter_counts()) <= _CACHED_PARAMETERS
-    if sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
-        useful = _CPU_WIDTH if is_cached else 1
-    else:
-        useful = _FIRST_GRID
+    hardware = experiment.simulation.plan.hardware
+    parameters = experiment.population.size * max(experiment.population.parameter_counts())
+    useful = hardware.trials if parameters <= (hardware.trial_parameters or math.inf) else 1
     return min(requested or min(fitting, useful), _FIRST_GRID)
 
 

@@ -12,11 +12,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
+from ddjax.backend.keys import make_key
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.simulation.batch import RUNS, Batch, stack_totals
 from ddjax.simulation.divergence import DivergenceMonitor
 from ddjax.simulation.runner import adapt_pace
-from ddjax.simulation.simulation import Simulation, Totals, open_core, precompile, vary_hyperparameters
+from ddjax.simulation.simulation import Simulation, open_core, precompile, vary_hyperparameters
+from ddjax.simulation.totals import Totals
 from ddjax.studies.costs import CostMeter
 from ddjax.studies.device_loss import CONVEX_LOSS, LOSS
 from ddjax.studies.objectives import SolvedObjective, extract_model, measure_errors
@@ -139,9 +141,9 @@ def prepare_batch(
         loss_errors=None,  # a study reports no training loss
     )
     experiments = _pad_experiments(experiments, len(changes))
-    keys = [jax.random.key(run.settings.seed) for run in experiments]
+    keys = [make_key(run.settings.seed) for run in experiments]
     batch = Batch([*map(_apply_changes, experiments, changes, strict=True)], keys, observer)
-    batch.precompile(totals)
+    batch.precompile("advance", "stack", "take", totals=totals)
     if _follows_loss(study, solved, experiment):
         precompile(first, "begin")
     return batch, totals
@@ -175,14 +177,14 @@ class Trials:
         first = experiments[0].simulation
         self._batch, totals = prepare_batch(study, solved, initial_error, experiments, changes)
         pairs = zip(self._experiments, changes, strict=True)
-        states = [_apply_changes(run, change).init(jax.random.key(run.settings.seed)) for run, change in pairs]
+        states = [_apply_changes(run, change).init(make_key(run.settings.seed)) for run, change in pairs]
         if _follows_loss(study, solved, experiments[0]):
             totals = totals._replace(watch=totals.watch._replace(losses=first.begin(states[0]).watch))
         self._progress = progress
         self._states = self._batch.stack(states)
         self._totals = stack_totals([totals] * len(states))
         self.round = 0
-        self._pace = 1
+        self._pace = self._block = first.plan.block
         self._cost = study.cost
         self._meters: list[CostMeter] = []
 
@@ -206,8 +208,9 @@ class Trials:
         while self.round < until and not self.diverged.all():
             start = time.perf_counter()
             stop = min(self.round + self._pace, until)
-            self._states, self._totals, _ = self._batch.advance(self._states, self._totals, self.round, stop)
-            self._pace = adapt_pace(stop - self.round, time.perf_counter() - start)
+            self._states, totals, _ = self._batch.advance(self._states, self._totals, self.round, stop)
+            self._totals = jax.device_get(totals)
+            self._pace = adapt_pace(stop - self.round, time.perf_counter() - start, self._block)
             self.round = stop
             self._progress(stop)
         self.round = until
@@ -228,8 +231,8 @@ class Trials:
         self._meters = self._meters or [*map(CostMeter, self._experiments[:count])]
         totals = [jax.tree.map(operator.itemgetter(trial), self._totals) for trial in range(len(self.diverged))]
         states = [self._batch.take(self._states, trial) for trial in range(count)]
-        renew = self._experiments[0].simulation.renew
-        self._totals = stack_totals([renew(sums)._replace(failed=sums.failed) for sums in totals])
+        zeros = jax.tree.map(np.zeros_like, self._totals)
+        self._totals = self._totals.restart(zeros)._replace(failed=self._totals.failed)
         return [
             (state, meter.add(self.round, state, sums, int(sums.watch.exchanges)))
             for state, meter, sums in zip(states, self._meters, totals, strict=False)

@@ -37,6 +37,18 @@ class Workload(NamedTuple):
     width: int = 1
 
 
+class Layout(NamedTuple):
+    """How the accelerators of a process can share runs.
+
+    Attributes:
+      are_cores: whether they are cores of a CPU, on which XLA executes only one spread run at a time.
+      has_subsets: whether a run can use some of them, and not only one or all.
+    """
+
+    are_cores: bool = True
+    has_subsets: bool = True
+
+
 class Allocation(NamedTuple):
     """Number of runs in a batch, and number of its accelerators; at least one of them is 1."""
 
@@ -51,7 +63,7 @@ def estimate_batch_seconds(workload: Workload, allocation: Allocation) -> float:
     return allocation.width * workload.divisible * largest_share + latency
 
 
-def list_allocations(workload: Workload, accelerators: int, platform: str) -> list[Allocation]:
+def list_allocations(workload: Workload, accelerators: int, layout: Layout) -> list[Allocation]:
     """List ever faster allocations: first smaller batches, then more accelerators, as long as these are half busy.
 
     A run gets all accelerators or a power of two, so that runs fit beside each other. The chips of a TPU communicate
@@ -60,7 +72,7 @@ def list_allocations(workload: Workload, accelerators: int, platform: str) -> li
     allocations = [Allocation(workload.width)]
     while allocations[-1].width > 1:
         allocations.append(Allocation(math.ceil(allocations[-1].width / 2)))
-    subsets = [2**power for power in range(1, (accelerators - 1).bit_length())] if platform != "tpu" else []
+    subsets = [2**power for power in range(1, (accelerators - 1).bit_length())] if layout.has_subsets else []
     for count in [*subsets, accelerators]:
         seconds = estimate_batch_seconds(workload, Allocation(1, count))
         is_busy = count <= workload.parts and 2 * workload.divisible > count * seconds
@@ -69,23 +81,25 @@ def list_allocations(workload: Workload, accelerators: int, platform: str) -> li
     return allocations
 
 
-def queue_workload(workload: Workload, allocation: Allocation, platform: str) -> BatchQueue:
+def queue_workload(workload: Workload, allocation: Allocation, layout: Layout) -> BatchQueue:
     """Return a program with the nominal times of a workload."""
     batches = range(math.ceil(workload.runs / allocation.width))
     seconds = estimate_batch_seconds(workload, allocation)
     if allocation.accelerators > 1:  # each run may get other accelerators, for which it compiles again
-        return BatchQueue(batches, 0, seconds + _COMPILING, 0.0, allocation.accelerators, platform == "cpu")
+        return BatchQueue(batches, 0, seconds + _COMPILING, 0.0, allocation.accelerators, layout.are_cores)
     return BatchQueue(batches, 0, seconds, _COMPILING)
 
 
-def allocate_accelerators(workloads: Mapping[str, Workload], accelerators: int, platform: str) -> dict[str, Allocation]:
+def allocate_accelerators(
+    workloads: Mapping[str, Workload], accelerators: int, layout: Layout
+) -> dict[str, Allocation]:
     """Divide the longest batches again and again, and return the allocation of each workload in the best schedule."""
-    options = {name: list_allocations(workloads[name], accelerators, platform) for name in sorted(workloads)}
+    options = {name: list_allocations(workloads[name], accelerators, layout) for name in sorted(workloads)}
     best: dict[str, Allocation] = {}
     to_beat = math.inf
     while True:
         current = {name: allocations[0] for name, allocations in options.items()}
-        programs = {name: queue_workload(workloads[name], current[name], platform) for name in current}
+        programs = {name: queue_workload(workloads[name], current[name], layout) for name in current}
         if sum_work(programs.values()) / accelerators >= to_beat:  # dividing further only adds work
             return best
         end = replay_schedule([*programs.values()], accelerators)

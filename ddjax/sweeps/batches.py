@@ -1,10 +1,11 @@
 """Division of a sweep into batches, whose runs are computed in one program.
 
-Batching changes results by rounding. The division therefore depends only on the whole list of runs and on the kind of
-accelerator, and never on timings, free memory, the number of workers or the runs that have finished. Only a batch that
-has a checkpoint outlives its division, as when the sweep grows. See `allocation` for batches that are split later.
+Batching changes results by rounding. The division therefore depends only on the whole list of runs and on the execution
+plan, and never on timings, the number of workers or the runs that have finished. Only a batch that has a checkpoint
+outlives its division, as when the sweep grows. See `allocation` for batches that are split later.
 """
 
+import dataclasses
 import hashlib
 import math
 from collections.abc import Collection, Iterable, Sequence
@@ -16,11 +17,6 @@ from ddjax.sweeps.estimates import Estimate
 from ddjax.sweeps.plan import SweepRun
 from ddjax.text.units import format_bytes
 
-_WIDEST = 64
-# On a CPU, a batch pays for models with up to this many parameters, while the arrays of its round fit into the cache.
-_FEW_PARAMETERS = 2000
-_CACHED_BYTES = 2**23
-_FEWEST_ROUNDS = 1000  # of all runs of a program, below which a batch saves less time than it takes to compile
 # A batch has more rounds than this only if the sweep keeps enough batches for several workers.
 _MOST_ROUNDS, _FEWEST_BATCHES = 100_000, 8
 
@@ -118,7 +114,9 @@ def split_batch(batch: RunBatch, width: int) -> list[RunBatch]:
     return [batch._replace(runs=batch.runs[start : start + width], width=width) for start in starts]
 
 
-def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested: int, total: int) -> list[RunBatch]:
+def divide_into_batches(
+    runs: Sequence[SweepRun], estimate: Estimate, requested: int, total: int, is_shared: bool = False
+) -> list[RunBatch]:
     """Divide the runs of one program into batches, in an order in which runs on the same data follow each other.
 
     Args:
@@ -126,6 +124,7 @@ def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested:
       estimate: costs of the first of these runs.
       requested: value of `--runs_at_once`; 0 to choose the number.
       total: number of runs of the whole sweep.
+      is_shared: whether other processes execute a part of the sweep.
 
     Raises:
       InputError: the requested number of runs does not fit into memory.
@@ -135,9 +134,9 @@ def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested:
     groups = _group_by_roles(runs, {*Role} - {Role.HYPERPARAMETER})
     # Runs that differ only in hyperparameters share their data, so that each needs only the memory of its round.
     bytes_each = estimate.memory if len(groups) > 1 else estimate.round_memory
-    if requested or estimate.accelerator_memory:  # on a CPU, runs on different data gain nothing from a batch
+    if requested or not estimate.plan.hardware.batch_bytes:  # runs on different data would not stay in a cache
         groups = _group_by_roles([run for group in groups for run in group], {Role.EVALUATION})
-    largest = min(requested or _choose_width(runs, estimate, total), max(map(len, groups)))
+    largest = min(requested or _choose_width(runs, estimate, total, is_shared), max(map(len, groups)))
     if requested and largest > 1 and largest * bytes_each > estimate.free_memory:
         raise InputError(
             f"--runs_at_once={requested} needs about {format_bytes(largest * bytes_each)} for runs such as "
@@ -151,18 +150,18 @@ def divide_into_batches(runs: Sequence[SweepRun], estimate: Estimate, requested:
     return batches
 
 
-def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int) -> int:
-    rounds = runs[0].settings.rounds
-    if rounds * len(runs) < _FEWEST_ROUNDS or not estimate.takes_hyperparameters:
+def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int, is_shared: bool) -> int:
+    if not estimate.takes_hyperparameters:
         return 1
-    if estimate.accelerator_memory:  # the estimate of a run is rough, and evaluations need memory too
-        fitting = estimate.accelerator_memory // (8 * estimate.memory)
-    elif estimate.parameters <= _FEW_PARAMETERS:
-        fitting = _CACHED_BYTES // estimate.round_memory
-    else:
-        fitting = 1
-    leaves_work_for_others = max(_MOST_ROUNDS // rounds, total // _FEWEST_BATCHES)
-    return max(1, min(_WIDEST, fitting, leaves_work_for_others))
+    plan = estimate.plan
+    if is_shared and estimate.accelerator_memory:  # all shards must divide alike, whatever runs beside them
+        plan = dataclasses.replace(plan, memory=estimate.accelerator_memory)
+    rounds = runs[0].settings.rounds
+    width = plan.choose_batch_width(rounds * len(runs), estimate.parameters, estimate.round_memory, estimate.memory)
+    if not (is_shared or plan.hardware.batch_bytes):  # the cores of a CPU are workers too
+        return width
+    leaves_work_for_others = max(1, _MOST_ROUNDS // rounds, total // _FEWEST_BATCHES)
+    return min(width, leaves_work_for_others)
 
 
 def _group_by_roles(runs: Sequence[SweepRun], roles: set[Role]) -> list[list[SweepRun]]:

@@ -6,11 +6,16 @@ same round, and Orbax takes no process-local JAX arrays under `jax.distributed`.
 
 import contextlib
 import functools
+import re
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
+from ddjax.backend.accelerators import describe_backend
 from ddjax.backend.checksums import CHECKSUMS
+from ddjax.backend.plan import store_plan
 from ddjax.backend.retries import TransientError, is_transient
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
@@ -24,8 +29,10 @@ from ddjax.storage.resuming import ignore_rounding
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.cells import Stopped
 from ddjax.sweeps.inventory import UNFINISHED
+from ddjax.types import Traffic
 
 _SENTINEL = ".sentinel"
+_LINK_COUNTS = re.compile(r"\.(messages|totals\.info\.messages|totals\.carried)\.peer\[")
 
 
 class BatchCheckpoints:
@@ -123,10 +130,14 @@ class BatchCheckpoints:
         if "progress" not in record:
             return None
         arrays = {path: self._arrays.pop(f"{record['number']}{path}") for path in record["progress"]["shapes"]}
+        counts = _fit_link_counts(arrays, experiment.simulation.shapes.messages)
+        arrays |= counts
+        shapes = record["progress"]["shapes"] | {path: [*array.shape] for path, array in counts.items()}
+        progress = record["progress"] | {"shapes": shapes}
         place = functools.partial(checkpoint.place_arrays, arrays)
         source = f"the checkpoint in {self.location!r}"
         try:
-            return checkpoint.rebuild_checkpoint(source, record["progress"], experiment.simulation, place)
+            return checkpoint.rebuild_checkpoint(source, progress, experiment.simulation, place)
         except InputError as error:
             raise TransientError(f"{error}; without that folder, the run begins again") from None
 
@@ -146,6 +157,7 @@ class BatchCheckpoints:
             records[name] = record = {"number": number, "inputs": _identify_inputs(experiment)}
             record["identities"] = record_identities(experiment.settings.values())  # which `Store` compares
             record["strategies"] = {name: getattr(experiment.settings, name) for name in STRATEGIES}
+            record |= {"plan": store_plan(experiment.simulation.plan), **describe_backend()}
             if name in outcomes:
                 record["outcome"] = outcomes[name]
             elif run.checkpoint:
@@ -172,6 +184,18 @@ class BatchCheckpoints:
         with self.mirror.guard(self._path, [_SENTINEL]), self._open_manager() as manager:
             checkpoint.write_checkpoint(manager, self._step, arrays, content)
             return self.mirror.list_changes(self._path, f"checkpoints/{self._step}")
+
+
+def _fit_link_counts(arrays: Mapping[str, np.ndarray], messages: Traffic) -> dict[str, np.ndarray]:
+    """Return the counts of messages per link, with as much padding as the graph of the resumed run has.
+
+    The padding of a sparse graph (see `pad_links`) carries no messages, and comes after the links.
+    """
+    lengths = [len(counts) for counts in messages.peer.values() if counts.ndim == 1]
+    if not lengths:
+        return {}
+    by_link = {path: array for path, array in arrays.items() if _LINK_COUNTS.match(path) and array.ndim == 1}
+    return {path: np.pad(array, (0, lengths[0]))[: lengths[0]] for path, array in by_link.items()}
 
 
 def _identify_inputs(experiment: Experiment) -> dict[str, Any]:

@@ -409,7 +409,8 @@ def execute(
         todo = _select_shard(todo, shard, division)
     process = Record(host_devices=command_line.values["host_devices"], precision=precision)
     with _open_pool(settings.scheduler, process, todo, store, reporter) as pool:
-        pool.job = job or TrainingJob(settings)
+        training = TrainingJob(settings, is_shared=shard.total > 1 or bool(settings.scheduler))
+        pool.job = job or training
         with waiting_for("comparing your code with that of the stored runs"):
             check_prng_options(read_plan(path).content, pool.call(read_prng_options))  # on which fingerprints depend
             if todo:
@@ -438,7 +439,7 @@ def execute(
             reporter.say(describe_execution(queues, todo, pool, 1 if job else settings.runs_at_once))
         begun = None if settings.scheduler else frozenset(store.inventory.list_checkpoints())
         folder = None if context.is_temporary else CheckpointFolder(mirror.locate(path.absolute()), begun)
-        pool.job = job or TrainingJob(settings, folder, context.make_callbacks)
+        pool.job = job or training._replace(folder=folder, make_callbacks=context.make_callbacks)
 
         def count_overhead() -> float:
             return time.monotonic() - began - pool.seconds_busy

@@ -1,17 +1,15 @@
 """Estimates of the time and memory that the runs of a sweep need."""
 
-import functools
 import math
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
+import numpy as np
 
-from ddjax.backend import sharding
-from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_memory
+from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_memory, runs_on_host
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
+from ddjax.backend.plan import ExecutionPlan
 from ddjax.backend.unstable import open_program
 from ddjax.changes.traces import trace_users_code
 from ddjax.descriptions.overview import data_lines, describe_graph_notes
@@ -30,10 +28,8 @@ from ddjax.sweeps.plan import SweepRun
 _COMPILE, _EQUATION = 0.005, 5e-7  # seconds to compile and to run an equation of the traced round
 _FURTHER_EQUATIONS = 600  # of the initialization and the evaluation
 _BASIC_MAPS = 500  # on a CPU, each equation of the round adds less than one memory map
-_BANDWIDTH = 1e9  # bytes of state that a round on a CPU updates per second
 _EVALUATION, _PREPARATION = 0.002, 10  # seconds of an evaluation on the host; a run's preparation in such evaluations
 _ROUND, _SHARE = 3e-4, 0.25  # overhead of a round in seconds; fraction of peak FLOP/s that a round reaches
-_CPU_FLOPS, _ACCELERATOR_FLOPS = 5e10, 2e13  # nominal peak speeds
 
 
 class Estimate(NamedTuple):
@@ -45,6 +41,7 @@ class Estimate(NamedTuple):
       memory: peak memory use during a round, in bytes.
       files: path → digest, for each file from which the run's data or graph is read.
       lines: description of the data, for the console.
+      plan: the execution plan.
       tuning: execution strategies that `autotune` picked; `None` if `autotune` is off.
       warnings: warnings about settings that handicap the algorithm.
       details: further lines for the console, which concern only this run.
@@ -56,7 +53,7 @@ class Estimate(NamedTuple):
       takes_hyperparameters: whether the program serves other values of the hyperparameters.
       overhead: seconds that the run takes besides its arithmetic and its compilation.
       width: number of runs that a `worker.Job` may train at a time.
-      is_spread: whether the run uses all accelerators of its process.
+      accelerators: number of accelerators that the run needs.
       work: seconds of the run at a nominal speed. They follow from the settings and the kind of hardware alone, never
         from timings, free memory or execution strategies, so that all shards of a sweep agree on them.
       maps: memory maps that the run's compiled programs need, with a margin.
@@ -70,6 +67,7 @@ class Estimate(NamedTuple):
     memory: int
     files: Mapping[str, str]
     lines: list[str]
+    plan: ExecutionPlan
     tuning: Tuning | None = None
     warnings: tuple[str, ...] = ()
     details: Sequence[str] = ()
@@ -81,12 +79,17 @@ class Estimate(NamedTuple):
     takes_hyperparameters: bool = True
     overhead: float = 0.0
     width: int = 1
-    is_spread: bool = False
+    accelerators: int = 1
     work: float = 0.0
     maps: int = 0
     traces: Mapping[str, Any] = {}
     workload: Workload = Workload(0.0, 0.0, 1)
     replicated: int = 0
+
+    @property
+    def is_spread(self) -> bool:
+        """Whether the run uses several accelerators, and so has its process to itself."""
+        return self.accelerators > 1
 
 
 def build_first_run(
@@ -113,17 +116,19 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
     accelerator = simulation.mesh.devices.flat[0]
     capacity = accelerator_memory_limit(accelerator)
-    per_round = _EQUATION * operation_count(program) + (0 if capacity else state / _BANDWIDTH)
+    hardware = simulation.plan.hardware
+    per_round = _EQUATION * operation_count(program) + state / hardware.bandwidth
     flops = estimate_flops(experiment)
     population = experiment.population
-    arithmetic, latency = estimate_time_components(flops, rounds, _ACCELERATOR_FLOPS if capacity else _CPU_FLOPS)
-    updating = 0 if capacity else rounds * sum(map(unpadded_bytes, jax.tree.leaves(population.shapes))) / _BANDWIDTH
+    arithmetic, latency = estimate_time_components(flops, rounds, hardware.flops)
+    updating = rounds * sum(map(unpadded_bytes, jax.tree.leaves(population.shapes))) / hardware.bandwidth
     return Estimate(
         max(flops, rounds * sum(matmul_flops(program))),
         estimate_compile_seconds(experiment),
         peak,
         experiment.facts["files"],
         data_lines(experiment),
+        simulation.plan,
         experiment.tuning,
         tuple(describe_weaknesses(experiment)),
         describe_graph_notes(experiment),
@@ -134,7 +139,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         accelerator_memory=capacity,
         takes_hyperparameters=not open_core(simulation).compiles_values,
         overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
-        is_spread=simulation.mesh.size > 1,
+        accelerators=simulation.mesh.size,
         work=arithmetic + latency + updating,
         maps=_BASIC_MAPS + (0 if capacity else operation_count(program)),
         traces=trace_users_code(experiment),
@@ -150,7 +155,7 @@ def _estimate_workload(experiment: Experiment, divisible: float, latency: float)
     parts = min(meshes.count_training_devices(settings), max(group.size for group in population.groups))
     if settings.debug:
         parts = 1
-    elif sharding.mesh_platform(experiment.simulation.mesh) == "cpu":
+    elif runs_on_host(experiment.simulation.mesh):
         parts = min(parts, meshes.count_useful_cores(settings, experiment.problem, lambda: population))
     return Workload(divisible * settings.sampled_fraction, latency, parts)
 
@@ -176,7 +181,7 @@ def estimate_flops(experiment: Experiment) -> float:
     settings = experiment.settings
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     forward = sum(matmul_flops(jax.make_jaxpr(population.predict)(population.shapes, example)))
-    max_examples = problem.private_indices.shape[1]
+    max_examples = int(np.asarray(problem.private_counts).max())
     examples = population.steps_per_round(max_examples) * (population.batch_size or max_examples)
     if "reference_batch_size" in experiment.settings.used:
         examples += settings.reference_batch_size or problem.reference.shape[0]
@@ -189,15 +194,3 @@ def estimate_flops(experiment: Experiment) -> float:
 def estimate_compile_seconds(experiment: Experiment) -> float:
     """Estimate an experiment's compilation time in seconds, from the number of equations in its jaxpr."""
     return _COMPILE * (_FURTHER_EQUATIONS + operation_count(open_program(experiment.simulation.traced)))
-
-
-@functools.cache
-def measure_peak_flops(accelerator: jax.Device) -> float:
-    """Measure the floating-point operations per second of a matrix multiplication on one accelerator."""
-    with jax.default_device(accelerator):
-        matrix = jnp.ones((1024, 1024))
-        multiply = jax.jit(jnp.matmul)
-        jax.block_until_ready(multiply(matrix, matrix))
-        start = time.perf_counter()
-        jax.block_until_ready(multiply(matrix, matrix))
-        return 2 * 1024**3 / (time.perf_counter() - start)

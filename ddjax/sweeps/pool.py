@@ -18,6 +18,7 @@ from ddjax.settings.record import Record
 from ddjax.storage import records
 from ddjax.storage.scalars import Scalars
 from ddjax.sweeps import worker
+from ddjax.sweeps.allocation import Layout
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.cells import RunUpdate, Stopped, failed_outcome
 from ddjax.sweeps.estimates import Estimate
@@ -109,6 +110,7 @@ class Pool:
       processes: name → process, for each process that is used.
       environment: versions and backend of the first process that has joined.
       process_size: number of accelerators of that process.
+      layout: how they can share runs.
       job: what the workers do with each run.
       closed: whether the pool has been closed; no run begins then, and active runs save themselves and stop.
       seconds_busy: wall-clock seconds during which `run` has had a batch on a worker.
@@ -138,6 +140,7 @@ class Pool:
         self.processes: dict[str, Process] = {}
         self.environment: dict[str, Any] = {}
         self.process_size = 0
+        self.layout = Layout()
         self.job: worker.Job = worker.TRAINING
         self.closed, self.seconds_busy = False, 0.0
         self._executors: dict[str, Executor] = {}  # of all processes
@@ -183,10 +186,10 @@ class Pool:
 
     def measure(
         self, cells: Sequence[SweepRun], say: Callable[[str], None] = SILENT.say
-    ) -> Iterator[tuple[SweepRun, tuple[Estimate, float]]]:
-        """Estimate the costs of the runs on the pool's workers, and yield `(run, (estimate, speed))` for each.
+    ) -> Iterator[tuple[SweepRun, Estimate]]:
+        """Estimate the costs of the runs on the pool's workers, and yield each run with its estimate.
 
-        `speed` is the accelerator's peak FLOP/s. If estimating a run raises an exception, it is raised again here.
+        If estimating a run raises an exception, it is raised again here.
 
         `say` is called with the progress of autotuning.
         """
@@ -378,8 +381,10 @@ class Pool:
                 raise InputError(f"another worker uses {min(shared)}; set CUDA_VISIBLE_DEVICES for each worker")
             if info.unused > 0:
                 self._warn(f"worker {name} leaves {info.unused} of its accelerators idle; give it a thread for each")
-            self.environment = self.environment or info.environment
-            self.process_size = self.process_size or len(info.accelerators)
+            if not self.environment:
+                self.environment = info.environment
+                self.process_size = len(info.accelerators)
+                self.layout = info.layout
             self.processes[name] = Process(self._executors[name], info, [Lane() for _ in info.accelerators])
         except Exception as error:
             self._refused[name] = f"worker {name}: {' '.join(str(error).split()) or type(error).__name__}"

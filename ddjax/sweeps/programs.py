@@ -28,15 +28,14 @@ class EstimatedQueue(BatchQueue):
       name: name of the program's first run.
       batches: its batches, which have equally many accelerators.
       estimate: costs of that run.
-      speed: peak FLOP/s of the accelerators for which the estimate was made.
     """
 
-    def __init__(self, name: str, batches: Sequence[RunBatch], estimate: estimates.Estimate, speed: float):
+    def __init__(self, name: str, batches: Sequence[RunBatch], estimate: estimates.Estimate):
         self.name = name
         self.estimate = estimate
-        self._speed = speed
         width = max(batch.width for batch in batches)
         accelerators = batches[0].accelerators
+        speed = estimate.accelerators * estimate.plan.hardware.flops
         arithmetic, _ = estimates.estimate_time_components(estimate.operations, 0, speed)
         seconds = width * (arithmetic + estimate.overhead)
         memory = math.inf
@@ -48,7 +47,7 @@ class EstimatedQueue(BatchQueue):
 
     def with_batches(self, batches: Sequence[RunBatch]) -> EstimatedQueue:
         """Return the program for another division of its runs."""
-        return EstimatedQueue(self.name, batches, self.estimate, self._speed)
+        return EstimatedQueue(self.name, batches, self.estimate)
 
 
 def _group_runs(store: Store) -> dict[tuple, list[SweepRun]]:
@@ -77,7 +76,7 @@ def group_programs(
     warnings: list[str] = []
     decided = []
     uses_reference = any(needs_reference(run.settings.entry, run.settings) for run in firsts)
-    for run, (estimate, speed) in pool.measure(firsts, reporter.say):
+    for run, estimate in pool.measure(firsts, reporter.say):
         store.check_data(estimate.files)
         store.record_traces(run, estimate.traces)
         group = by_program[run.program]
@@ -93,7 +92,7 @@ def group_programs(
             ]
         batches = pool.job.divide(group, estimate, len(store.cells))
         batches = [_add_costs(batch, estimate, pool.process_size) for batch in batches]
-        programs.append(EstimatedQueue(run.name, batches, estimate, speed))
+        programs.append(EstimatedQueue(run.name, batches, estimate))
         store.workloads[run.name] = _count_workload(batches, estimate.workload)
         _describe_data(run, estimate if uses_reference else _omit_reference(estimate), headings, reporter)
     if lines := describe_decisions(decided):
@@ -180,7 +179,7 @@ def allocate_programs(
     workloads = {name: workload for name, workload in store.workloads.items() if name in names}
     if runs_at_once:
         workloads = {name: _keep_batches_whole(workload) for name, workload in workloads.items()}
-    allocations = allocate_accelerators(workloads, pool.process_size, pool.environment.get("backend", "cpu"))
+    allocations = allocate_accelerators(workloads, pool.process_size, pool.layout)
     saved = store.inventory.list_checkpoints()
     allocated: list[BatchQueue] = []
     for program in programs:
@@ -213,15 +212,14 @@ def _apply_allocation(program: EstimatedQueue, allocation: Allocation, saved: Co
 def describe_execution(programs: Sequence[BatchQueue], todo: Sequence[SweepRun], pool: Pool, runs_at_once: int) -> str:
     """Say how the runs `todo` use the accelerators of the pool."""
     batches: list[RunBatch] = [batch for program in programs for batch in program.cells]
-    backend = pool.environment.get("backend", "cpu")
-    unit = "core" if backend == "cpu" else backend.upper()
+    unit = "core" if pool.layout.are_cores else pool.environment["backend"].upper()
     lines = [
         f"{format_count(len(todo), 'run')} to execute in {format_count(len(programs), 'compiled program')}, "
         f"on {format_count(pool.count(), unit)}"
     ]
     for count in sorted({batch.accelerators for batch in batches}, reverse=True):
         group = [batch for batch in batches if batch.accelerators == count]
-        takes_turns = count > 1 and backend == "cpu"
+        takes_turns = count > 1 and pool.layout.are_cores
         lanes = len(pool.processes) if takes_turns else pool.count() // count
         useful = sum(count_parallel_batches(program) for program in programs if program.accelerators == count)
         lines.append(f"  {_describe_batches(group, unit, min(lanes, useful))}")

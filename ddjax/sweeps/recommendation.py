@@ -8,11 +8,13 @@ import dataclasses
 import functools
 import math
 import re
+import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 from scipy import stats
@@ -112,7 +114,7 @@ def fit_rounds_to_limits(
     rounds = {}
     cheapest = {}  # days that a configuration needs for its first evaluation → its description
     seconds = []
-    speed = estimates.measure_peak_flops(jax.local_devices()[0])
+    speed = _measure_peak_flops()
     for run in plan.runs_from_settings(cost_key(run.settings) for run in cells):
         settings = run.settings
         first = max(1, settings.parameters_every)
@@ -273,3 +275,14 @@ def flag_lines(settings: Record) -> list[str]:
     pairs = [(name, str(value)) for name, value in values.items() if value is not None]
     pairs += [("include", path) for path in settings.include]
     return [f"--{name}=" + re.sub(r"([ '\"$])", r"\\\1", text) for name, text in pairs]
+
+
+@functools.cache
+def _measure_peak_flops() -> float:
+    """Measure the floating-point operations per second of a matrix multiplication on one accelerator."""
+    matrix = jnp.ones((1024, 1024))
+    multiply = jax.jit(jnp.matmul)
+    jax.block_until_ready(multiply(matrix, matrix))
+    start = time.perf_counter()
+    jax.block_until_ready(multiply(matrix, matrix))
+    return 2 * 1024**3 / (time.perf_counter() - start)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from ddjax.backend.keys import make_key
 from ddjax.backend.remote import as_url
 from ddjax.errors import DivergedError
 from ddjax.experiments import result_rows
@@ -30,13 +31,14 @@ from ddjax.experiments.runner import (
 )
 from ddjax.settings.checks import destabilizing_settings
 from ddjax.simulation import Progress, Simulation
-from ddjax.simulation.batch import fill_batch, iterate_batch
+from ddjax.simulation.batch_runner import fill_batch, iterate_batch
 from ddjax.simulation.simulation import has_data, precompile
 from ddjax.simulation.summaries import summarize_evaluation
 from ddjax.storage import records
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.files import align_columns, csv_text
 from ddjax.storage.model_files import collect_models, format_model_files, select_models
+from ddjax.storage.resuming import find_stored_plan
 from ddjax.sweeps.batches import RunBatch, divide_into_batches
 from ddjax.sweeps.cells import Outcome, RunUpdate, Stopped, describe_failure, failed_outcome
 from ddjax.sweeps.checkpoints import BatchCheckpoints, CheckpointFolder
@@ -102,11 +104,13 @@ class TrainingJob(NamedTuple):
       settings: settings of the sweep.
       folder: where checkpoints are kept; `None` for nowhere.
       make_callbacks: function that returns the user's callbacks for a run.
+      is_shared: whether other processes execute a part of the sweep, as shards or as Dask workers.
     """
 
     settings: SweepSettings = SweepSettings()
     folder: CheckpointFolder | None = None
     make_callbacks: Callable[[SweepRun], Sequence[Callback]] | None = None
+    is_shared: bool = False
 
     @property
     def spreading(self) -> tuple[bool, ...]:
@@ -119,7 +123,7 @@ class TrainingJob(NamedTuple):
 
     def divide(self, runs: Sequence[SweepRun], estimate: Estimate, total: int) -> list[RunBatch]:
         """Divide the runs of one program into batches."""
-        return divide_into_batches(runs, estimate, self.settings.runs_at_once, total)
+        return divide_into_batches(runs, estimate, self.settings.runs_at_once, total, self.is_shared)
 
     def describe(self, run: SweepRun, experiment: Experiment, estimate: Estimate) -> Estimate:
         """Return the estimate unchanged."""
@@ -133,10 +137,9 @@ class TrainingJob(NamedTuple):
             simulations.append(like)
         first = simulations[0]
         if batch.width == 1:
-            precompile(first, "advance")
+            precompile(first, "advance", "measure", "init")
         elif all(simulation.traced is first.traced for simulation in simulations):
-            fill_batch(simulations, [jax.random.key(run.settings.seed) for run in batch.runs], batch.width)
-        precompile(first, "measure", "init", "begin")
+            fill_batch(simulations, [make_key(run.settings.seed) for run in batch.runs], batch.width)
         return first
 
     def execute(
@@ -189,9 +192,8 @@ class _Training:
         saved = self._checkpoints.find(cell.name) if self._checkpoints else {}
         # `autotune` may have picked other strategies this time.
         changes = {name: x for name, x in saved.get("strategies", {}).items() if x != getattr(cell.settings, name)}
-        experiment = build_experiment(
-            dataclasses.replace(cell.settings, **changes) if changes else cell.settings, mesh, like
-        )
+        settings = dataclasses.replace(cell.settings, **changes) if changes else cell.settings
+        experiment = build_experiment(settings, mesh, like, plan=find_stored_plan(saved))
         has_fitted_before = like and has_data(like) and like.traced is experiment.simulation.traced
         if not has_fitted_before:
             capacity.check_and_describe_memory(experiment.simulation)
@@ -228,7 +230,7 @@ class _Training:
         self._outcomes[name] = outcome
         if name in self._runs and not has_ended:
             run = self._runs[name]
-            run.trained, run.state.snapshot = True, None  # type: ignore[assignment]
+            run.trained, run.state.snapshot = True, None
             run.close()
 
     def _train_group(self, group: list[Run], width: int) -> None:
@@ -240,6 +242,7 @@ class _Training:
             self._timings[run.state.name] |= {"runs_at_once": len(group), "before": run.state.progress.seconds_train}
             with self._record_failure(run.state.name):
                 run.notify("on_start")
+        evaluations = {run.state.name: run.state.evaluation for run in group}
         try:
             if width > 1:
                 self._train_and_save(group, functools.partial(self._train_together, group, width))
@@ -247,6 +250,9 @@ class _Training:
             raise
         except Exception as error:  # for example, a user's code does not work under `vmap`
             self._channel.warn(f"a batch failed, so its runs are executed one at a time: {describe_failure(error)}")
+            for run in self._list_active(group):
+                if run.state.evaluation is not evaluations[run.state.name]:  # the batch has reused its memory
+                    run.restart()
         for run in self._list_active(group):
             self._timings[run.state.name]["runs_at_once"] = 1
             self._train_and_save([run], functools.partial(self._train_alone, run))
@@ -304,7 +310,7 @@ class _Training:
 
         for number, step in iterate_batch(
             [experiment.simulation for experiment in experiments],
-            [jax.random.key(experiment.settings.seed) for experiment in experiments],
+            [make_key(experiment.settings.seed) for experiment in experiments],
             rounds=settings.rounds,
             eval_every=settings.eval_every,
             width=width,

@@ -16,12 +16,12 @@ from typing import Any, NamedTuple, Protocol
 import jax
 
 from ddjax.backend import host, sharding
-from ddjax.backend.accelerators import assume_free_memory, free_accelerator_memory
+from ddjax.backend.accelerators import can_form_subsets, free_accelerator_memory, runs_on_host
 from ddjax.backend.compiler_threads import count_compiler_threads, spans_gpus, use_compiler_threads
+from ddjax.backend.cores import keep_kernels_on_one_core
 from ddjax.backend.memo import Memo, share_results
 from ddjax.backend.memory_maps import SHORTAGE, count_spare_maps
 from ddjax.backend.retries import TransientError
-from ddjax.backend.strategies import keep_kernels_on_one_core
 from ddjax.changes.traces import trace_users_code
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution, inputs
@@ -32,6 +32,7 @@ from ddjax.settings.record import Record
 from ddjax.simulation import Simulation, memory
 from ddjax.storage import records
 from ddjax.sweeps import estimates
+from ddjax.sweeps.allocation import Layout
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.cells import Outcome, RunUpdate
 from ddjax.sweeps.lookahead import Lookahead
@@ -92,6 +93,7 @@ class WorkerInfo(NamedTuple):
       files: path → digest, for each file that the sweep reads, as the process sees the file.
       unused: number of GPUs or TPUs of the process that it has no thread for.
       lookahead: number of programs that it compiles ahead for each accelerator; 0 if it has no idle core.
+      layout: how its accelerators can share runs.
     """
 
     environment: dict[str, Any]
@@ -101,6 +103,7 @@ class WorkerInfo(NamedTuple):
     files: dict[str, str]
     unused: int = 0
     lookahead: int = 0
+    layout: Layout = Layout()
 
 
 @dataclasses.dataclass(eq=False)
@@ -336,7 +339,7 @@ def describe_worker(name: str, sample: Sequence[SweepRun], versions: Mapping[str
     for run in sample:
         files |= _run_file_digests(run)
     devices = [accelerator.device for accelerator in _accelerators]
-    if jax.default_backend() == "cpu":
+    if runs_on_host():
         names = [f"{name} {device.id}" for device in devices]
         free = float(memory.available_run_memory())
         unused = 0
@@ -345,7 +348,8 @@ def describe_worker(name: str, sample: Sequence[SweepRun], versions: Mapping[str
         free = float("inf")
         unused = jax.local_device_count() - len(devices)
     environment = records.describe_environment()
-    return WorkerInfo(environment, socket.gethostname(), names, free, files, unused, _count_programs_ahead())
+    layout = Layout(runs_on_host(), can_form_subsets())
+    return WorkerInfo(environment, socket.gethostname(), names, free, files, unused, _count_programs_ahead(), layout)
 
 
 def _name_accelerator(device: jax.Device) -> str:
@@ -382,8 +386,8 @@ def _run_file_digests(run: SweepRun) -> dict[str, str]:
 
 def estimate_on_worker(
     cell: SweepRun, report: Callable[[str, RunUpdate], None] = lambda name, report: None, job: Job = TRAINING
-) -> tuple[estimates.Estimate, float]:
-    """Estimate the costs of a run (see `estimates.estimate_experiment`), and measure the speed of its accelerators."""
+) -> estimates.Estimate:
+    """Estimate the costs of a run (see `estimates.estimate_experiment`)."""
     choices = job.spreading if len(_accelerators) > 1 else job.spreading[-1:]
     *preferred, last = itertools.product(choices, (True, False))
     for spread, keeps_caches in preferred:
@@ -397,7 +401,7 @@ def estimate_on_worker(
 
 def _estimate(
     cell: SweepRun, report: Callable[[str, RunUpdate], None], job: Job, spread: bool, keeps_caches: bool
-) -> tuple[estimates.Estimate, float]:
+) -> estimates.Estimate:
     with (
         _borrow_accelerators((), spread, keeps_caches) as (accelerator, mesh),
         execution.precision_scope(cell.settings),
@@ -410,8 +414,7 @@ def _estimate(
         estimate = job.describe(cell, experiment, estimates.estimate_experiment(experiment))
         data_bytes = estimate.memory - estimate.round_memory
         free_without_caches = max(estimate.free_memory, accelerator.free_at_start - data_bytes)
-        estimate = estimate._replace(free_memory=free_without_caches)
-        return estimate, mesh.size * estimates.measure_peak_flops(accelerator.device)
+        return estimate._replace(free_memory=free_without_caches)
 
 
 def trace_on_worker(cell: SweepRun, job: Job) -> dict[str, Any]:
@@ -478,5 +481,5 @@ def _run_batch(
 def _precompile(job: Job, accelerator: _Accelerator, mesh: jax.sharding.Mesh, batch: RunBatch) -> Simulation:
     """Begin to compile the programs of a batch, while another batch occupies its accelerators."""
     first = batch.runs[0]
-    with _working_on(mesh), execution.precision_scope(first.settings), assume_free_memory(accelerator.free_at_start):
+    with _working_on(mesh), execution.precision_scope(first.settings):
         return job.precompile(batch, mesh, accelerator.cache.find(first))

@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.backend import host, sharding
+from ddjax.backend.accelerators import runs_on_host
+from ddjax.backend.keys import make_key
 from ddjax.backend.memo import hand_over_results
 from ddjax.backend.processes import max_over_processes
 from ddjax.changes.trace_changes import TraceRecord, trace_or_warn
@@ -44,6 +46,7 @@ from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.storage.model_files import check_disk_space, select_models
 from ddjax.storage.resuming import (
     decide_or_resume,
+    find_stored_plan,
     recorded_models,
     recorded_strategies,
     saved_config,
@@ -223,7 +226,8 @@ def _train(
     if jax.process_count() > 1:  # a single process is ended by the signal itself
         tuning = tuning._replace(interrupted=caller.interrupted)
     like = caller.programs.find(settings) if caller.programs else None
-    experiment = build_experiment(settings, mesh, like, clock.enter, tuning_options=tuning)
+    plan = find_stored_plan(saved_config(folder.path)) if folder and settings.resume else None
+    experiment = build_experiment(settings, mesh, like, clock.enter, tuning_options=tuning, plan=plan)
     is_seeded = (
         SECRET_NOISE not in saved_config(folder.path) if folder and settings.resume else "seed" in request.present
     )
@@ -235,7 +239,7 @@ def _train(
     memory = capacity.check_and_describe_memory(experiment.simulation)
     if folder and any(score.is_numpy for _, score in experiment.customization.scores):
         # Only real outputs show a mistake in a NumPy metric, which must not leave a half-written folder.
-        experiment.simulation.measure(experiment.simulation.init(jax.random.key(settings.seed)))
+        experiment.simulation.measure(experiment.simulation.init(make_key(settings.seed)))
     resume = folder.restore(experiment) if folder else None
     earlier_rows = []
     if folder and resume:
@@ -305,7 +309,7 @@ def _mesh_as_in_command(settings: Record) -> tuple[jax.sharding.Mesh | None, str
 
     The mesh is `None` on accelerators and in multi-process runs. The note is empty unless JAX has too few CPU devices.
     """
-    if jax.default_backend() != "cpu" or jax.process_count() > 1:
+    if not runs_on_host() or jax.process_count() > 1:
         return None, ""
     count = settings.host_devices or host.available_cores()
     available = jax.device_count()

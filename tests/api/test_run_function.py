@@ -10,7 +10,7 @@ import pytest
 
 import ddjax
 from ddjax.backend.derivatives import find_jumps
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.learning import OPTIMIZERS
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.mixing import COMPRESSORS

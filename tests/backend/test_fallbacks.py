@@ -9,7 +9,7 @@ import pytest
 from testlib.tiny_runs import base_settings
 
 import ddjax
-from ddjax.backend import fallbacks, strategies, unstable
+from ddjax.backend import fallbacks, unstable
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.models.kernels import operations, primitive, threefry
 from ddjax.simulation.programs import Program
@@ -22,7 +22,7 @@ needs_compiler = pytest.mark.skipif("bool(operations.load_kernels())", reason="t
 def _first_time(monkeypatch):
     monkeypatch.setattr(fallbacks, "_reported", set())
     monkeypatch.setattr(threefry, "TESTED_VERSIONS", [jax.__version__])
-    cached = (operations, "_kernels_work"), (threefry, "_define_substitute"), (fallbacks, "_accepts_option")
+    cached = (operations, "_kernels_work"), (threefry, "_define_substitute")
     for module, name in (*cached, (operations, "load_kernels"), (threefry, "load_kernels")):
         monkeypatch.setattr(module, name, functools.cache(getattr(module, name).__wrapped__))
 
@@ -49,13 +49,6 @@ def test_a_program_survives_a_failing_rewrite(monkeypatch, module, name):
 
 def test_a_program_survives_a_failing_compiler_option():
     check_draws(compiler_options={"xla_option_of_the_past": True})
-
-
-def test_options_that_xla_has_dropped_are_left_out(monkeypatch):
-    monkeypatch.setattr(jax.stages.Lowered, "compile", BROKEN)
-    with pytest.warns(UserWarning, match="xla_cpu_copy_insertion") as warned:
-        assert [strategies.loop_compiler_options("cpu", 1, 64) for _ in range(2)] == [{}, {}]
-    assert len(warned) == 1
 
 
 def test_an_untested_version_of_jax_gets_no_rewrite(monkeypatch):

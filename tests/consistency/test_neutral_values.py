@@ -16,7 +16,7 @@ from ddjax.experiments import build
 from ddjax.experiments.result_rows import metrics_row
 from ddjax.learning.optimizers import OPTIMIZERS, infer_learning_rate
 from ddjax.schedules import Schedule
-from ddjax.simulation.batch import iterate_batch
+from ddjax.simulation.batch_runner import iterate_batch
 
 # Changes that must not change a run. A robust rule gives devices equal weights, so all devices hold equally much.
 NEUTRAL = {

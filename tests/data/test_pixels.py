@@ -3,6 +3,7 @@
 import jax
 import numpy as np
 import pytest
+from testlib.hardware import use_hardware
 
 from ddjax.data.preprocessing import pixels
 from ddjax.experiments import build
@@ -21,7 +22,7 @@ SETTINGS = {"dataset": (IMAGES, np.arange(120) % 2), "models": "linear", "device
 )
 def test_pixels_that_stay_bytes_give_the_same_run(monkeypatch, limit, settings):
     floats = build(**SETTINGS, **settings)
-    monkeypatch.setattr(pixels, "_BEYOND_CACHE", 0)
+    use_hardware(monkeypatch, pixel_values=0)
     monkeypatch.setattr(pixels, limit, 0)
     in_bytes = build(**SETTINGS, **settings)
     assert in_bytes.simulation.problem.x.rows.dtype == np.uint8
@@ -33,7 +34,7 @@ def test_pixels_that_stay_bytes_give_the_same_run(monkeypatch, limit, settings):
 
 
 def test_seeds_with_different_scales_can_share_a_program(monkeypatch):
-    monkeypatch.setattr(pixels, "_BEYOND_CACHE", 0)
+    use_hardware(monkeypatch, pixel_values=0)
     first, second = (build(**SETTINGS, algorithm="dsgd", seed=seed).problem.x for seed in (0, 1))
     assert first.scaling != second.scaling
     assert jax.tree.structure(first) == jax.tree.structure(second)

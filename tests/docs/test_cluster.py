@@ -26,9 +26,9 @@ GPUS, ARRAY, STATUS, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "bash"
 # While the file `slow` exists, a run takes minutes, and leaves a file that names its process.
 SLOW = """
 import os, pathlib, time
-from ddjax.simulation import batch, runner
+from ddjax.simulation import batch_runner, runner
 
-def adapt_pace(rounds, seconds):
+def adapt_pace(rounds, seconds, block):
     if not os.path.exists("slow"):
         return 100
     job = os.environ.get("SLURM_ARRAY_TASK_ID", "0") + "." + os.environ.get("SLURM_RESTART_COUNT", "0")
@@ -36,7 +36,7 @@ def adapt_pace(rounds, seconds):
     time.sleep(0.5)
     return 1
 
-batch.adapt_pace = runner.adapt_pace = adapt_pace
+batch_runner.adapt_pace = runner.adapt_pace = adapt_pace
 """
 RUN = "--dataset=synthetic_classification --models=linear --rounds=400 --eval_every=100 --host_devices=1"
 RUN += " --include=slow.py"

@@ -4,10 +4,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from testlib.hardware import use_hardware
 from testlib.small import CLASSES, DEVICES, close, make_learners, small_problem
 
 import ddjax
-from ddjax.backend import sharding
 from ddjax.learning.draws import argsort_uniform, take_steps
 
 
@@ -26,7 +26,7 @@ def test_positions_of_ascending_draws_are_those_of_a_stable_sort(size, dtype):
 @pytest.mark.parametrize("platform", ["cpu", "gpu"])
 def test_a_device_takes_its_own_number_of_steps(monkeypatch, platform):
     """Devices with 0, 2 and 5 steps, of which each doubles a number and adds its own."""
-    monkeypatch.setattr(sharding, "mesh_platform", lambda: platform)
+    use_hardware(monkeypatch, platform)
     counts = [0, 2, 5]
 
     def device(start, count):

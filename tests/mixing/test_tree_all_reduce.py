@@ -10,7 +10,7 @@ import pytest
 from testlib.small import compressor, jit, make_learners, rounds, small_problem
 
 import ddjax
-from ddjax.backend import strategies
+from ddjax.backend.plan import ExecutionPlan
 from ddjax.networks import build_topology
 from ddjax.networks.relays import find_relay_paths
 from ddjax.networks.topology import Request, topology_from_graphs
@@ -65,7 +65,7 @@ def test_compression_loses_nothing_for_good(make, spec):
 @pytest.mark.parametrize("width", [1, 3])
 def test_compressed_sums_equal_a_loop_over_the_devices(monkeypatch, float64, width):
     """In a binary tree, device `n` sends to `(n − 1) // 2`. A block of three splits both levels and siblings."""
-    monkeypatch.setattr(strategies, "choose_sender_block", lambda *arguments: width)
+    monkeypatch.setattr(ExecutionPlan, "choose_sender_block", lambda *arguments: width)
     x = np.random.default_rng(0).normal(size=(12, 4, 3))
     rounding = compressor("bits:2")
     mixer = ddjax.tree(rounding)

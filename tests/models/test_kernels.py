@@ -17,8 +17,8 @@ from testlib.commands import posix_only
 
 import ddjax
 from ddjax.backend import host
+from ddjax.backend.cores import keep_kernels_on_one_core
 from ddjax.backend.footprint import matmul_flops
-from ddjax.backend.strategies import keep_kernels_on_one_core
 from ddjax.models.kernels import compilation, operations
 from ddjax.models.kernels.compilation import load_kernels
 from ddjax.models.kernels.primitive import Axis, Geometry, call_kernel

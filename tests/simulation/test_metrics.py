@@ -5,11 +5,12 @@ from functools import partial
 import jax
 import numpy as np
 import pytest
+from testlib.hardware import use_hardware
 from testlib.small import CLASSES, DIMENSIONS, make_learners, small_problem
 
 from ddjax.backend.footprint import matmul_flops
+from ddjax.backend.purposes import tracing_for
 from ddjax.backend.sharding import make_device_mesh
-from ddjax.backend.strategies import tracing_for
 from ddjax.experiments import build
 from ddjax.learning.prediction import GroupModels, find_models, predict_groups
 from ddjax.simulation import blocks
@@ -18,7 +19,7 @@ from ddjax.simulation.metrics import evaluate_devices, score_local_test_sets
 
 @pytest.mark.parametrize("rounds", [0, 3], ids=["equal models", "different models"])
 def test_one_pass_over_blocks_gives_the_metrics_of_numpy(rounds, monkeypatch):
-    monkeypatch.setattr(blocks, "_BLOCK", 64 * 32)  # neither set is a multiple of the block
+    use_hardware(monkeypatch, evaluated_decisions=64 * 32)  # neither set is a multiple of the block
     run = build(algorithm="dsgd", models="linear", devices=67, reference_size=512, eval_examples=70)
     simulation, problem, key = run.simulation, run.problem, jax.random.key(0)
     state, _ = simulation.advance(key, simulation.init(key), simulation.zeros(), rounds)

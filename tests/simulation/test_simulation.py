@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from testlib.hardware import use_hardware
 from testlib.small import (
     CLASSES,
     DIMENSIONS,
@@ -25,7 +26,7 @@ from ddjax.errors import InputError
 from ddjax.simulation import memory
 from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.simulation.metrics import evaluate_devices
-from ddjax.simulation.simulation import Totals
+from ddjax.simulation.totals import Totals
 
 KEY = jax.random.key(11)
 
@@ -294,7 +295,7 @@ def test_measures_against_numpy(monkeypatch):
     hits = s.argmax(-1) == np.asarray(problem.y_test)
     for block in (None, 1):
         if block:
-            monkeypatch.setattr("ddjax.simulation.blocks._BLOCK", block)
+            use_hardware(monkeypatch, evaluated_decisions=block)
         measures = jax.jit(lambda: evaluate_devices(lambda x: population.predict(devices, x), problem))()
         np.testing.assert_allclose(measures.score, hits.mean(1), rtol=1e-6)
         assert measures.ensemble_score == pytest.approx((s.mean(0).argmax(-1) == problem.y_test).mean())

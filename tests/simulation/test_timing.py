@@ -16,8 +16,8 @@ from ddjax.networks.relays import find_relay_paths
 from ddjax.simulation import Evaluation
 from ddjax.simulation.accounting import Bytes
 from ddjax.simulation.divergence import DivergenceMonitor
-from ddjax.simulation.simulation import Totals
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
+from ddjax.simulation.totals import Totals
 from ddjax.types import Info, Traffic
 
 SIZES = Traffic(peer={"value": 100, "index": 7}, up={"value": 300}, down={"mean": 200})

@@ -130,7 +130,7 @@ def test_training_outlasts_an_outage_and_keeps_the_local_copy(monkeypatch):
 @pytest.mark.slow
 @posix_only
 def test_a_sweep_continues_from_the_bucket_alone(bucket, monkeypatch, capsys, tmp_path):
-    monkeypatch.setattr(runner, "adapt_pace", lambda rounds, seconds: 1)
+    monkeypatch.setattr(runner, "adapt_pace", lambda rounds, seconds, block: 1)
     flags = [*FAST, "--seeds=2", "--model_megabytes=1"]
     with monkeypatch.context() as patch:
         signal_at(patch, 4)

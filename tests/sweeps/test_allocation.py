@@ -6,9 +6,12 @@ import sys
 import pytest
 from testlib.commands import posix_only
 
-from ddjax.sweeps.allocation import Allocation, Workload, allocate_accelerators, queue_workload
+from ddjax.sweeps.allocation import Allocation, Layout, Workload, allocate_accelerators, queue_workload
 from ddjax.sweeps.schedule import BatchQueue, replay_schedule
 from ddjax.terminal.sweep_progress import Pace
+
+CORES, GPUS = Layout(), Layout(are_cores=False)
+LAYOUTS = {"cpu": CORES, "gpu": GPUS, "tpu": Layout(are_cores=False, has_subsets=False)}
 
 
 def over_counts(counts, seeds=1, seconds=1.0):
@@ -16,27 +19,27 @@ def over_counts(counts, seeds=1, seconds=1.0):
 
 
 def count_accelerators(workloads, accelerators, platform="gpu"):
-    allocations = allocate_accelerators(workloads, accelerators, platform)
+    allocations = allocate_accelerators(workloads, accelerators, LAYOUTS[platform])
     return [allocations[name].accelerators for name in workloads]
 
 
 @pytest.mark.parametrize(("accelerators", "seeds"), [*itertools.product((2, 6, 8, 64), (1, 3))])
 def test_a_sweep_over_device_counts_ends_near_an_even_share_of_its_work(accelerators, seeds):
     workloads = over_counts([2**power for power in range(3, 13)], seeds)
-    allocations = allocate_accelerators(workloads, accelerators, "gpu")
-    programs = [queue_workload(workloads[name], allocations[name], "gpu") for name in workloads]
+    allocations = allocate_accelerators(workloads, accelerators, GPUS)
+    programs = [queue_workload(workloads[name], allocations[name], GPUS) for name in workloads]
     even_share = seeds * (2**13 - 2**3) / accelerators
     assert even_share < replay_schedule(programs, accelerators) < 1.3 * even_share
-    assert allocate_accelerators(dict(reversed(workloads.items())), accelerators, "gpu") == allocations
+    assert allocate_accelerators(dict(reversed(workloads.items())), accelerators, GPUS) == allocations
 
 
 @pytest.mark.parametrize(("cores", "seeds"), [*itertools.product((4, 8, 32, 64), (1, 3, 5))])
 @pytest.mark.parametrize("seconds", [0.05, 1.0])
 def test_no_plan_for_a_cpu_ends_later_than_one_core_per_run(cores, seeds, seconds):
     workloads = over_counts([2**power for power in range(3, 13)], seeds, seconds)
-    allocations = allocate_accelerators(workloads, cores, "cpu")
-    programs = [queue_workload(workloads[name], allocations[name], "cpu") for name in workloads]
-    single = [queue_workload(workload, Allocation(), "cpu") for workload in workloads.values()]
+    allocations = allocate_accelerators(workloads, cores, CORES)
+    programs = [queue_workload(workloads[name], allocations[name], CORES) for name in workloads]
+    single = [queue_workload(workload, Allocation(), CORES) for workload in workloads.values()]
     turns = sum(len(program.cells) * program.seconds for program in programs if program.accelerators > 1)
     assert turns <= replay_schedule(programs, cores) * (1 + 1e-9) <= replay_schedule(single, cores) * (1 + 1e-9)
 
@@ -63,9 +66,9 @@ def test_runs_are_spread_only_if_that_pays():
 
 def test_a_batch_is_split_before_its_runs_are_spread():
     workloads = {"seeds": Workload(1000, 0.3, 512, runs=4, width=4)}
-    chosen = [allocate_accelerators(workloads, count, "gpu")["seeds"] for count in (1, 2, 4, 8)]
+    chosen = [allocate_accelerators(workloads, count, GPUS)["seeds"] for count in (1, 2, 4, 8)]
     assert chosen == [Allocation(4, 1), Allocation(2, 1), Allocation(1, 1), Allocation(1, 2)]
-    assert allocate_accelerators(workloads, 8, "cpu")["seeds"] == Allocation(1, 8)
+    assert allocate_accelerators(workloads, 8, CORES)["seeds"] == Allocation(1, 8)
 
 
 def test_the_longest_runs_start_first_unless_they_would_compile_in_vain():
@@ -155,14 +158,14 @@ import jax, ddjax, pandas as pd
 from ddjax.sweeps import allocation, estimates
 
 allocation._COMPILING = estimates._ROUND = 0.0
-measure = ddjax.Simulation.measure
+advance = ddjax.Simulation.advance
 
-def measure_or_fail(simulation, state):
+def advance_or_fail(simulation, *arguments):
     if simulation.mesh.size > 1:
         raise jax.errors.JaxRuntimeError("INTERNAL: NCCL operation ncclCommInitRank failed: unhandled cuda error")
-    return measure(simulation, state)
+    return advance(simulation, *arguments)
 
-ddjax.Simulation.measure = measure_or_fail
+ddjax.Simulation.advance = advance_or_fail
 settings = dict(algorithm="local", models="linear", dataset="synthetic_classification", devices=8, rounds=6)
 ddjax.sweep(**settings, host_devices=2, output_dir="sweep")
 print("accelerators", pd.read_csv("sweep/timings.csv")["accelerators"].tolist())

@@ -10,11 +10,13 @@ import pandas as pd
 import pytest
 from testlib.commands import cells, one_line
 from testlib.commands import sweep as call
+from testlib.hardware import ROWS
 from testlib.tiny_runs import base_settings
 from testlib.variations import find_difference
 
 import ddjax
 from ddjax.backend.memo import Memo, ObjectKey, share_results
+from ddjax.backend.plan import make_plan
 from ddjax.data import sharing
 from ddjax.experiments import build
 from ddjax.simulation.batch import Batch
@@ -83,15 +85,25 @@ def test_a_negative_number_of_runs_is_refused(tmp_path, capsys):
 def test_the_size_of_a_batch_follows_the_hardware():
     runs = cells("--learning_rate=0.1,0.2,0.3", "--seeds=4", "--rounds=1000")
 
-    def seeds(requested=0, **costs):
-        batches = divide_into_batches(runs, Estimate(0, 0, 10**8, {}, [], **costs), requested, len(runs))
+    def seeds(requested=0, hardware="cpu", memory=0, is_shared=False, **costs):
+        estimate = Estimate(0, 0, 10**8, {}, [], make_plan(ROWS[hardware], memory), **costs)
+        batches = divide_into_batches(runs, estimate, requested, len(runs), is_shared)
         return ["".join(str(run.settings.seed) for run in batch.runs) for batch in batches]
 
     assert seeds(round_memory=1000) == ["000", "111", "222", "333"]
     assert seeds(round_memory=10**7) == seeds(parameters=10**4) == [*"000111222333"]
-    assert seeds(round_memory=10**7, accelerator_memory=8 * 10**9) == ["000111", "222333"]
+    assert seeds(hardware="gpu", memory=2 * 10**9) == ["000111", "222333"]
+    assert seeds(hardware="gpu", memory=2 * 10**9, is_shared=True, accelerator_memory=8 * 10**9) == ["000111222333"]
     with pytest.raises(ddjax.InputError, match=r"runs_at_once=12 needs about 1\.2"):
         seeds(12, free_memory=10**9)
+
+
+@pytest.mark.parametrize(("seeds", "rounds", "alone", "shared"), [(40, 20_000, [40], [5] * 8), (5, 100, [5], [5])])
+def test_a_gpu_gets_all_runs_at_once_unless_others_share_the_sweep(seeds, rounds, alone, shared):
+    runs = cells(f"--seeds={seeds}", f"--rounds={rounds}")
+    estimate = Estimate(0, 0, 10**8, {}, [], make_plan(ROWS["gpu"], 105 * 10**9))
+    for is_shared, widths in (False, alone), (True, shared):
+        assert [batch.width for batch in divide_into_batches(runs, estimate, 0, seeds, is_shared)] == widths
 
 
 def test_a_condition_on_the_round_stays_a_branch():
@@ -130,18 +142,6 @@ def test_a_memo_forgets_what_was_used_longest_ago():
     for key, size in zip("abacd", (10, 10, 10, 10, 30), strict=True):
         memo.recall(key, np.zeros(size, np.uint8).copy)
     assert [key for key in "abcd" if key in memo] == ["a", "c"]
-
-
-@pytest.mark.second_tier("integration")
-@pytest.mark.parametrize(("changes", "shared"), [({}, True), ({"batch_size": 0}, False), ({"local_epochs": 1}, False)])
-def test_devices_of_unequal_size_are_padded_if_that_changes_no_number(changes, shared):
-    settings = base_settings("fedavg", partition="quantity", **changes)
-    with share_results(Memo(1e9)):
-        first = build(**settings, seed=0).simulation
-        second = build(**settings, seed=1, like=first)
-    assert (second.simulation.traced is first.traced) == shared
-    if shared:
-        assert second.run()[-1].loss == build(**settings, seed=1).run()[-1].loss
 
 
 def test_the_time_left_scales_compilation_and_each_algorithm_separately():

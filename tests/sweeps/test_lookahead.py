@@ -75,7 +75,8 @@ def test_the_loops_of_a_sweep_compile_at_the_same_time_and_only_once(node, monke
     barrier = require_overlap(node, {"advance"}, 3)
     ahead = sweep(seeds=2, runs_at_once=runs_at_once)
     assert not barrier.broken
-    assert [len(node.threads[name]) for name in ("advance", "measure", "init", "apply")] == [3] * 4
+    starts = 3 if runs_at_once > 1 else 1  # single runs share the initialization of their common model
+    assert [len(node.threads[name]) for name in ("advance", "measure", "init")] == [3, 3, starts]
     node.hook = lambda name, module: None
     node.threads.clear()
     set_cores(monkeypatch, 1)

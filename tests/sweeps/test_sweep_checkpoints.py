@@ -19,7 +19,7 @@ from testlib.interruptions import signal_at
 import ddjax
 from ddjax.cli import status
 from ddjax.errors import InputError
-from ddjax.simulation import Checkpoints, batch, checkpoint, runner
+from ddjax.simulation import Checkpoints, batch_runner, checkpoint, runner
 from ddjax.sweeps import checkpoints
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched", "reused_programs")]
@@ -32,8 +32,8 @@ BATCHES = [*TINY, "--learning_rate=0.1,1e9,0.3,0.02,0.05", "--message_loss=0.3",
 
 @pytest.fixture(autouse=True)
 def _pausing_after_each_round(monkeypatch):
-    for module in (runner, batch):
-        monkeypatch.setattr(module, "adapt_pace", lambda rounds, seconds: 1)
+    for module in (runner, batch_runner):
+        monkeypatch.setattr(module, "adapt_pace", lambda rounds, seconds, block: 1)
 
 
 def read_results(folder):

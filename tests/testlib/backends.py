@@ -9,6 +9,8 @@ import pytest
 def pytest_addoption(parser):
     text = "check this machine: run the tests marked `accelerator` on JAX's default backend, with all optimizations"
     parser.addoption("--accelerator", action="store_true", help=text)
+    text = "let a CPU follow the execution plan of other hardware, in the processes of pytest itself"
+    parser.addoption("--plan", choices=("gpu", "tpu"), help=text)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -29,6 +31,10 @@ def pytest_xdist_auto_num_workers(config):
 
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config):
+    if config.option.plan:
+        from ddjax.backend.hardware import HARDWARE  # only after the variables are set
+
+        HARDWARE["cpu"] = HARDWARE[config.option.plan]
     if not config.option.accelerator:
         return
     import jax  # only after the variables are set

@@ -3,6 +3,7 @@
 Host devices stand in for the chips. The programs have the strategies of a platform, but are compiled for the CPU.
 """
 
+import dataclasses
 import re
 import warnings
 from typing import NamedTuple
@@ -11,10 +12,13 @@ from unittest import mock
 import jax
 import numpy as np
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
 from ddjax.backend.exchange import put_rows, take_rows
+from ddjax.backend.hardware import HARDWARE
+from ddjax.backend.plan import ExecutionPlan
 from ddjax.benchmarks.compiled import COLLECTIVES, HloModule, array_bytes
 from ddjax.experiments import build
+from testlib.hardware import ROWS
 from testlib.scaling_cases import parse_case
 
 CHIPS = 4
@@ -57,7 +61,9 @@ def start_chips():
     jax.config.update("jax_num_cpu_devices", CHIPS)
     jax.config.update("jax_enable_x64", True)  # so that rounding hides no difference
     jax.config.update("jax_disable_most_optimizations", True)
-    strategies.choose_mixing_strategy = lambda *arguments: "gather"  # the operations of `dense` would hide all others
+    ExecutionPlan.choose_mixing_strategy = lambda *arguments: (
+        "gather"
+    )  # the operations of `dense` would hide all others
 
 
 def simulate(case, chips):
@@ -65,10 +71,15 @@ def simulate(case, chips):
     return build(mesh=sharding.make_device_mesh(jax.devices()[:chips]), **settings).simulation
 
 
+def follow_row(name):
+    """Use the thresholds of a kind of hardware, but no blocks of rounds, whose operations would count twice."""
+    return mock.patch.dict(HARDWARE, cpu=dataclasses.replace(ROWS[name], block=1))
+
+
 def measure_rounds(case, platform):
     """Return the `Costs` on one chip and on four."""
     key = jax.random.key(0)
-    with mock.patch.object(sharding, "mesh_platform", return_value=platform):
+    with follow_row(platform):
         simulations = [simulate(case, chips) for chips in (1, CHIPS)]
         start = jax.device_get(simulations[0].init(key))
         return [_measure(simulation, key, jax.tree.map(np.array, start)) for simulation in simulations]
@@ -87,7 +98,7 @@ def _measure(simulation, key, state):
 
 def measure_evaluation(case):
     """Return the collectives of an evaluation on four GPUs, and its operations on one GPU and on four."""
-    with mock.patch.object(sharding, "mesh_platform", return_value="gpu"):
+    with follow_row("gpu"):
         programs = [simulate(case, chips).lower("measure").compile() for chips in (1, CHIPS)]
     return list_collectives(programs[1], whole_program=True), *(each.cost_analysis()["flops"] for each in programs)
 

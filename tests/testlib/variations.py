@@ -21,6 +21,8 @@ from ddjax.models import by_name
 from ddjax.settings.checks import check_settings
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.parameters import list_shipped_fields
+from ddjax.simulation.metrics import evaluate_algorithm
+from ddjax.simulation.simulation import open_core
 from testlib.records import plain_record
 from testlib.refusals import check_refusal
 from testlib.tiny_runs import FILES, SMALL_MODEL, base_settings, draw_images
@@ -294,13 +296,17 @@ def describe_run(experiment):
     simulation, settings = experiment.simulation, experiment.settings
     key, state = jax.random.key(settings.seed), simulation.shapes.state
     inputs = simulation.problem, simulation.hyperparameters
+
+    def evaluate(state, problem, values):
+        return evaluate_algorithm(open_core(simulation).make(values), state, problem, None)
+
     yield "round", _describe_program(simulation.traced.jaxpr, (key, state, *inputs))
     yield "bytes", simulation.message_bytes
     yield "time", jax.tree.map(_describe_array, simulation.timing)
     yield "measurements", [choice.spec for choice in enabled_measurements(settings)]
     with jax.enable_x64(settings.precision == "float64"), jax.set_mesh(simulation.mesh):
         start = _describe_program(simulation._init._jitted.trace(key, *inputs).jaxpr, (key, *inputs))
-        scores = _describe_program(simulation._measure._jitted.trace(state, *inputs, None).jaxpr, (state, *inputs))
+        scores = _describe_program(jax.jit(evaluate).trace(state, *inputs).jaxpr, (state, *inputs))
     yield "initialization", start
     yield "evaluation", scores
     if "start" in experiment.algorithm.extras:  # a step on the host, which has no program

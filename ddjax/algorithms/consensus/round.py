@@ -15,6 +15,7 @@ from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
 from ddjax.algorithms.consensus.state import State
 from ddjax.algorithms.parameter_exchange import merge_traffic
 from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 from ddjax.errors import InputError
 from ddjax.learning import Population, draw_without_replacement
 from ddjax.learning.augmentation import augment_reference
@@ -262,7 +263,7 @@ class Round(ConsensusOperations):
 def _map_devices(function: Callable[..., jax.Array], rows: jax.Array, *stacked: jax.Array) -> jax.Array:
     """Apply `function(rows, *arrays)` to each device's part of the `stacked` arrays."""
     needs_padding = len(stacked[0]) % sharding.shard_count() > 0
-    if sharding.mesh_platform() != "cpu" or needs_padding:
+    if not current_plan().hardware.is_cache_bound or needs_padding:
         return jax.vmap(partial(function, rows))(*stacked)
 
     def apply_on_shard(rows: jax.Array, *stacked: jax.Array) -> jax.Array:

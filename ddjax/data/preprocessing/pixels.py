@@ -6,21 +6,20 @@ They are multiplied by the reciprocal of their scale. A division would round lik
 import math
 from typing import Any
 
-import jax
 import numpy as np
 
 from ddjax.backend.placement import Examples
+from ddjax.backend.plan import current_plan
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.rows import LazyRows
 from ddjax.types import working_dtype
 
 _MANY = 2**28  # values, which take 1 GB in float32
-_BEYOND_CACHE = 2**21  # values; a CPU then takes longer to fetch a minibatch of floats than to scale one of bytes
 
 
 def is_worth_keeping_bytes(x: Any, count: int, scaling: Scaling, *, trains: bool) -> bool:
     """Return whether `keep_bytes` applies to the examples `x`, and saves memory or time with `count` private ones."""
-    least = _BEYOND_CACHE if trains and jax.default_backend() == "cpu" else _MANY
+    least = current_plan().hardware.pixel_values if trains else _MANY
     return x.dtype == np.uint8 and not scaling.offset.ndim and count * math.prod(x.shape[1:]) > least
 
 

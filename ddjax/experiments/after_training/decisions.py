@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend import sharding
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning.prediction import GroupModels, find_models, predict_groups

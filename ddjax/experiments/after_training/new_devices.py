@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend import sharding, strategies
+from ddjax.backend import sharding
 from ddjax.data.partitioning.holdings import count_new_devices
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.experiment import Experiment
@@ -91,9 +91,9 @@ def score_new_devices(
         )
         return jnp.nanmean(total / examples)  # a device may have had only copies of training examples
 
+    replicated = sharding.replicated_sharding(simulation.mesh)
     with jax.set_mesh(simulation.mesh):
-        options = strategies.one_shot_compiler_options(sharding.mesh_platform())
-        program = jax.jit(score, out_shardings=sharding.replicated_sharding(simulation.mesh), compiler_options=options)
+        program = jax.jit(score, out_shardings=replicated, compiler_options=dict(simulation.plan.once_options))
         return float(
             program(state, simulation.problem, np.int32(settings.seed), hosts, np.int32(steps // settings.devices))
         )

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ddjax.backend.strategies import tracing_for
+from ddjax.backend.purposes import tracing_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.settings.measurements import MEASUREMENTS, Measure, Measurement

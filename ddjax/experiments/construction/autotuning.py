@@ -20,7 +20,7 @@ import jax
 import jax.numpy as jnp
 import jaxlib
 
-from ddjax.backend import host, sharding
+from ddjax.backend import host
 from ddjax.backend.accelerators import cuda_compute_capability
 from ddjax.backend.footprint import outline_program
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
@@ -274,7 +274,7 @@ def _try_strategies(search: _Search) -> None:
     used = settings.used
     convolutional = any(MODELS[group.model].convolutional for group in device_groups(settings))
     devices = math.ceil(max(group.size for group in search.best.population.groups) / simulation.mesh.size)
-    if convolutional and sharding.mesh_platform(simulation.mesh) != "cpu":
+    if convolutional and not simulation.plan.hardware.has_kernels:
         for convolution in ("native", "products"):  # which one is faster depends on the chunk
             for chunk in (1, min(devices, 16)):
                 search.challenge(convolution=convolution, device_chunk=chunk)

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import jax
+
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.learning import Population
@@ -38,6 +40,7 @@ class Blueprint:
         self._recorder: Any = _Recorder(settings)
         self._arguments = shapes, outputs, groups
         self._black = black
+        self._context = context
         self._given = (settings.entry, outputs, groups, black, context)
 
     def __call__(self, values: factory.Hyperparameters) -> Algorithm:
@@ -47,6 +50,14 @@ class Blueprint:
     def build_population(self, values: factory.Hyperparameters) -> Population:
         """Build the devices with these hyperparameters, without attacks."""
         return factory.build_population(self._recorder, *self._arguments, values, black=self._black)
+
+    def pad_epochs(self, width: int) -> Blueprint:
+        """Return a blueprint whose epochs are compiled for devices with up to `width` examples."""
+        shapes, outputs, groups = self._arguments
+        indices: Any = jax.ShapeDtypeStruct((len(shapes.private_indices), width), shapes.private_indices.dtype)
+        groups = [group._replace(customization=group.customization._replace(epoch_width=width)) for group in groups]
+        padded = shapes._replace(private_indices=indices)
+        return Blueprint(self._settings, padded, outputs, groups, self._black, self._context)
 
     def serves(self, blueprint: Blueprint) -> bool:
         """Return whether `blueprint` would build the algorithm that this blueprint has built, given the same shapes."""

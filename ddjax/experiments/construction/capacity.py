@@ -8,8 +8,9 @@ import jax
 import numpy as np
 
 from ddjax.backend import host
-from ddjax.backend.accelerators import free_accelerator_memory, has_unknown_memory
+from ddjax.backend.accelerators import free_accelerator_memory, has_unknown_memory, runs_on_host
 from ddjax.backend.eager import abstract_key
+from ddjax.backend.plan import UNDERESTIMATE
 from ddjax.backend.processes import max_over_processes
 from ddjax.backend.unstable import list_constants
 from ddjax.data import Dataset, find_dataset
@@ -24,7 +25,6 @@ from ddjax.types import Problem
 
 # A smaller dataset is generated within seconds, so the later check in `check_and_describe_memory` comes early enough.
 _MANY_BYTES = 2**28
-_UNDERESTIMATE = 2.5  # compilers have planned up to 2.3 times the peak that is estimated from shapes
 _SMALLER_RUN = "fewer devices, fewer examples, a smaller model or a smaller reference set, or more accelerators"
 _SMALLER_ROUND = "a smaller --device_chunk or --micro_batch, fewer devices, a smaller model, or more accelerators"
 
@@ -51,9 +51,9 @@ def check_and_describe_memory(simulation: Simulation) -> str:
     if has_unknown_memory(simulation.mesh.local_devices[0]):
         available = "the GPU's allocator reports no limit, so ddjax cannot check whether the run fits"
     else:
-        place = "free on this machine" if jax.default_backend() == "cpu" else "free on an accelerator"
+        place = "free on this machine" if runs_on_host() else "free on an accelerator"
         _check_fits(least, free, place)
-        if _UNDERESTIMATE * peak > free:
+        if UNDERESTIMATE * peak > free:
             peak = least + max(_planned_temporaries(simulation, program) for program in ("advance", "measure"))
             _check_fits(peak, free, place, _SMALLER_ROUND)
         available = f"{format_bytes(free)} is {place}"
@@ -63,7 +63,7 @@ def check_and_describe_memory(simulation: Simulation) -> str:
 def _group_by_memory(simulation: Simulation) -> list[list[jax.Device]]:
     """Group the run's JAX devices in this process: all CPU devices share one memory, and an accelerator has its own."""
     shards = simulation.mesh.local_devices
-    return [shards] if shards[0].platform == "cpu" else [[shard] for shard in shards]
+    return [shards] if runs_on_host(simulation.mesh) else [[shard] for shard in shards]
 
 
 def _available_memory(simulation: Simulation) -> float:
@@ -120,7 +120,7 @@ def check_memory_before_loading(settings: Record, topology: Topology, groups: li
         return
     problem = _problem_shapes(settings, sample, examples, topology)
     needed = examples * sample.x_train[0].nbytes + _tree_bytes(problem.x)
-    if jax.default_backend() == "cpu":
+    if runs_on_host():
         values = factory.collect_hyperparameters(settings) | {"consensus_step_size": 1.0, "learning_rate": 1.0}
         groups = [groups[0]._replace(size=1)] if "pooled" in settings.entry.traits else groups
         algorithm = factory.build_algorithm(settings, problem, sample.outputs, groups, values)

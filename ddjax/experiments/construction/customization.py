@@ -66,6 +66,7 @@ class Customization(NamedTuple):
       uniform_start: as in `Population`.
       models: the constructors that the run has built so far.
       sequential: as in `Population`.
+      epoch_width: number of examples per device for which epochs are compiled; 0 for that of the largest device.
     """
 
     interface: Interface | None = None
@@ -86,6 +87,7 @@ class Customization(NamedTuple):
     uniform_start: bool = False
     models: ModelCache = ModelCache(None)
     sequential: bool = False
+    epoch_width: int = 0
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any]) -> Customization:

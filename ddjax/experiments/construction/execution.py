@@ -10,17 +10,17 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import jax
 import jaxlib
 
-from ddjax.backend import sharding, strategies, unstable
-from ddjax.backend.accelerators import cuda_compute_capability
+from ddjax.backend import unstable
+from ddjax.backend.accelerators import cuda_compute_capability, describe_backend, runs_on_host
 from ddjax.backend.compilation_cache import remove_truncated_entries
 from ddjax.backend.host import available_cores, cache_folder, keep_freed_memory, read_xla_flags
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.backend.muting import share_between_threads
+from ddjax.backend.precision import matmul_precision, supports_float64
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.settings.record import Record
 from ddjax.text.phrases import format_count
@@ -86,7 +86,7 @@ def configure_jax(
         _disable_compilation_cache()
     if not own_process:
         return
-    jax.config.update("jax_default_matmul_precision", _matmul_precision(settings))
+    jax.config.update("jax_default_matmul_precision", matmul_precision(settings.precision))
     jax.config.update("jax_enable_x64", settings.precision == "float64")
     if shares_run and jax.process_index():
         silence_stdout()
@@ -125,31 +125,31 @@ def check_precision(settings: Record) -> None:
         raise unknown_name_error("precision", settings.precision, PRECISIONS)
 
 
-def _matmul_precision(settings: Record) -> str:
-    return strategies.matmul_precision(sharding.mesh_platform(), settings.precision)
-
-
 @contextlib.contextmanager
 def precision_scope(settings: Record) -> Iterator[None]:
     """Set the precision of an experiment in this thread while the context lasts, and allow rank promotion."""
     check_precision(settings)
     is_double = settings.precision == "float64"
-    with jax.default_matmul_precision(_matmul_precision(settings)), jax.enable_x64(is_double), allow_rank_promotion():
+    with (
+        jax.default_matmul_precision(matmul_precision(settings.precision)),
+        jax.enable_x64(is_double),
+        allow_rank_promotion(),
+    ):
         yield
 
 
 def check_backend(settings: Record) -> None:
     """Raise `InputError` if the settings ask for a precision or for CUDA graphs that this backend lacks."""
-    if settings.cuda_graph and jax.default_backend() in ("cpu", "tpu"):
-        raise InputError(f"--cuda_graph is only for GPUs, but this run is on a {jax.default_backend().upper()}")
-    if settings.precision == "float64" and jax.default_backend() == "tpu":
+    if settings.cuda_graph and not cuda_compute_capability(jax.local_devices()[0]):
+        raise InputError(f"--cuda_graph is only for GPUs, but this run is on a {describe_backend()['backend'].upper()}")
+    if settings.precision == "float64" and not supports_float64():
         raise InputError(
             "precision 'float64' is not available on TPUs, which only emulate a part of its operations; use "
             "--precision=float32, or compute on the CPU with JAX_PLATFORMS=cpu"
         )
     if settings.precision not in ("tf32", "bfloat16"):
         return
-    if jax.default_backend() == "cpu":
+    if runs_on_host():
         raise InputError(
             f"precision {settings.precision!r} is only available on GPUs and TPUs; a CPU supports float32 and float64"
         )
@@ -290,12 +290,3 @@ def _host_devices(count: int) -> None:
         return
     with contextlib.suppress(RuntimeError):  # the backend is running already, as in a notebook
         jax.config.update("jax_num_cpu_devices", count)
-
-
-def backend_metadata() -> dict[str, Any]:
-    """Return the backend, the accelerators and the number of processes, for the records of a run."""
-    return {
-        "backend": jax.default_backend(),
-        "accelerators": [device.device_kind for device in jax.devices()],
-        "processes": jax.process_count(),
-    }

@@ -12,10 +12,12 @@ import numpy as np
 
 from ddjax import data
 from ddjax.algorithms import ALGORITHMS
-from ddjax.backend import host, sharding, strategies
+from ddjax.backend import host, sharding
 from ddjax.backend.eager import abstract_key
+from ddjax.backend.keys import make_key
 from ddjax.backend.memo import end_handover, hand_over_results, is_sharing
 from ddjax.backend.mistakes import explain_mistakes
+from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, follow_plan
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
 from ddjax.data.owners import place_owners
@@ -46,7 +48,7 @@ from ddjax.experiments.construction.learning_rates import (
     find_training_inputs,
 )
 from ddjax.experiments.construction.own_task import attach_own_task
-from ddjax.experiments.construction.padding import pad_indices
+from ddjax.experiments.construction.padding import pad_for_seeds
 from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.rules import Sources, Stage, apply_rules, decide, imply_again
 from ddjax.experiments.construction.sparse import attach_sparse_models
@@ -145,7 +147,7 @@ class Experiment(NamedTuple):
 
     def _make_key(self) -> jax.Array:
         if self.secret is None:
-            return jax.random.key(self.settings.seed)
+            return make_key(self.settings.seed)
         high, low = np.uint32(divmod(self.secret, 2**32))  # `jax.random.key` would keep only 32 bits
         return jax.random.fold_in(jax.random.key(high), low)
 
@@ -247,14 +249,18 @@ def build_experiment(
     entering: Callable[[str], None] = lambda phase: None,
     *,
     tuning_options: TuningOptions | None = None,
+    plan: ExecutionPlan | None = None,
 ) -> Experiment:
-    """Do what `build` does, for a record from `rules.decide`; the noise of differential privacy follows the seed."""
+    """Do what `build` does, for a record from `rules.decide`; the noise of differential privacy follows the seed.
+
+    A resumed run passes the `plan` with which it began.
+    """
     settings.check()
     settings = bind_components(settings)
     check_entries()
     execution.check_backend(settings)
     arguments = mesh, like, entering, tuning_options or TuningOptions()
-    with execution.precision_scope(settings):
+    with execution.precision_scope(settings), follow_plan(plan or current_plan(mesh)):
         with contextlib.suppress(factory.NotAVariantError):
             return _build_checked(check_settings(settings), *arguments)
         # The user's algorithm is limited to the settings that its entry lists (see `AlgorithmEntry.supplied`).
@@ -356,7 +362,7 @@ class _Assembler(NamedTuple):
 
     def fit_mesh(self, settings: Record, problem: Problem, build_population: Callable[[], Population]) -> _Assembler:
         """Decide whether devices train in sequence, and use no more host devices than a round keeps busy."""
-        if meshes.is_faster_in_sequence(self.mesh, settings, problem, build_population):
+        if meshes.is_faster_in_sequence(settings, problem, build_population):
             self = self._replace(groups=_customize_groups(self.groups, sequential=True))
             build_population = functools.partial(self.build_population, settings)
         return self._replace(mesh=meshes.fit_mesh_to_work(self.mesh, settings, problem, build_population))
@@ -414,10 +420,11 @@ class _Assembler(NamedTuple):
         """Reuse the compiled programs of `like` if they serve this run, and otherwise make a new simulation."""
         values = self.hyperparameters
         like = self.like
-        context = self.mesh, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
+        plan = current_plan()
+        context = self.mesh, plan, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
         make = Blueprint(settings, self.shapes, self.facts["outputs"], self.groups, self.black, context)
         source = like and open_core(like).source
-        reused = source if isinstance(source, Blueprint) and source.serves(make) and not settings.autotune else None
+        earlier = source if isinstance(source, Blueprint) and not settings.autotune else None
         runs_users_code = _runs_users_code(settings)
         if is_sharing() and not (
             settings.autotune
@@ -425,12 +432,12 @@ class _Assembler(NamedTuple):
             or any(enabled_measurements(settings))
             or runs_users_code
         ):
-            problem = pad_indices(problem, reused or make, values)
-        if like and reused and like.fits(problem) and like.takes(values):
-            return reused, like.with_problem(problem, values, speeds)
+            problem, make = pad_for_seeds(problem, make, earlier, settings, values)
+        if like and earlier and earlier.serves(make) and like.fits(problem) and like.takes(values):
+            return earlier, like.with_problem(problem, values, speeds)
         simulate = EagerSimulation if settings.debug else Simulation
         # This raises errors for a wrong combination of settings before any file is written.
-        with strategies.loop_in_cuda_graph(settings.cuda_graph):
+        with follow_plan(add_cuda_graph(plan) if settings.cuda_graph else plan):
             return make, simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
 
     def examine(self, experiment: Experiment) -> None:

@@ -75,9 +75,9 @@ from ddjax.settings.parameters import list_arguments, setting_fields
 from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
 from ddjax.settings.settings import select_fields
 from ddjax.settings.usage import entry_parameters, is_timed, select_entry
+from ddjax.simulation.evaluation import average_model
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
-from ddjax.stacked import expand_like
-from ddjax.types import Algorithm, Device, Learner, Mixer, Problem, working_dtype
+from ddjax.types import Algorithm, Learner, Mixer, Problem, working_dtype
 
 Hyperparameters = Mapping[str, Any]
 OPTIONAL = select_fields(lambda field: field.is_omitted_at_zero).keys()
@@ -299,6 +299,7 @@ def build_population(
         uniform_start=custom.uniform_start,
         sequential=sequential,
         _minibatch_bytes=minibatch_bytes,
+        _epoch_width=custom.epoch_width,
         _shared_shapes=(members, compute_once(architectures, dict)),
     )
 
@@ -448,7 +449,7 @@ def build_algorithm(
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
     if entry.averages or (_exchanges_parameters(settings) and len(groups) == 1 and not settings.proxy):
-        evaluated["average"] = functools.partial(_average_model, devices, senders.honest)
+        evaluated["average"] = functools.partial(average_model, devices, senders.honest)
     return built._replace(extras={**built.extras, **evaluated}, mixers=mixers)
 
 
@@ -555,20 +556,3 @@ def _check_arguments(function: Callable, /, *arguments: Any, **keywords: Any) ->
             f"{locate_function(function)}: {error}; after the population, the function must take the keys of the "
             f"dictionary `settings` in its registry entry, which are: {', '.join(keywords) or 'none'}"
         ) from None
-
-
-def _average_model(
-    population: Population, scored: jax.Array | None, state: Any
-) -> Callable[[jax.Array], jax.Array] | None:
-    """Average the parameters of the devices in the mask `scored`, and return the prediction function of that model.
-
-    The result is `None` if the state holds no per-device models.
-    """
-    if not hasattr(state, "devices"):  # as in some algorithms of users
-        return None
-
-    def mean(leaf: jax.Array) -> jax.Array:
-        return leaf.mean(0, where=None if scored is None else expand_like(scored, leaf))
-
-    params = jax.tree.map(mean, state.devices[0].params)
-    return functools.partial(population.groups[0].learner.predict, Device(params, ()))

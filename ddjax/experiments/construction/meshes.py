@@ -7,7 +7,8 @@ import numpy as np
 from jax.sharding import Mesh
 
 from ddjax.backend import sharding
-from ddjax.backend.strategies import estimate_sequential_saving
+from ddjax.backend.accelerators import runs_on_host
+from ddjax.backend.plan import current_plan
 from ddjax.experiments.construction.timing import count_device_flops
 from ddjax.learning import Population
 from ddjax.learning.population import find_training_chunk
@@ -45,11 +46,9 @@ def count_training_devices(settings: Record) -> int:
     return count_senders(settings) if samples_clients else settings.devices
 
 
-def is_faster_in_sequence(
-    mesh: jax.sharding.Mesh, settings: Record, problem: Problem, build_population: Callable[[], Population]
-) -> bool:
+def is_faster_in_sequence(settings: Record, problem: Problem, build_population: Callable[[], Population]) -> bool:
     """Return whether the devices' numbers of steps differ so much that a CPU should train one device at a time."""
-    if mesh.devices.flat[0].platform != "cpu" or not (settings.local_epochs and settings.batch_size):
+    if not (current_plan().hardware.has_cheap_loops and settings.local_epochs and settings.batch_size):
         return False
     steps = np.ceil(np.asarray(problem.private_counts) / settings.batch_size)
     population = build_population()
@@ -59,6 +58,18 @@ def is_faster_in_sequence(
         chunk = min(find_training_chunk(population, group) or group.size, count_training_devices(settings))
         saving += estimate_sequential_saving(group_steps.tolist(), chunk, parameters, settings.batch_size)
     return saving > 0
+
+
+def estimate_sequential_saving(steps: list[float], chunk: int, parameters: int, batch_size: int) -> float:
+    """Estimate the microseconds that a CPU saves if devices with these numbers of `steps` train one at a time.
+
+    Under `vmap`, each device computes as many steps as the largest one of its chunk. Alone, it pays about 6 µs per step
+    for launching operations. The constants are fitted to linear models and MLPs.
+    """
+    chunks = [steps[start : start + chunk] for start in range(0, len(steps), chunk)]
+    wasted_steps = sum(len(part) * max(part) for part in chunks) - sum(steps)
+    step_time = 2.5 + parameters * (batch_size + 16) / 4000
+    return wasted_steps * step_time - 6 * (sum(steps) - sum(map(max, chunks)))
 
 
 def count_useful_cores(settings: Record, problem: Problem, build_population: Callable[[], Population]) -> int:
@@ -74,7 +85,7 @@ def count_useful_cores(settings: Record, problem: Problem, build_population: Cal
 
 
 def _is_one_cpu(mesh: Mesh) -> bool:
-    return sharding.mesh_platform(mesh) == "cpu" and not mesh.is_multi_process
+    return runs_on_host(mesh) and not mesh.is_multi_process
 
 
 def _keep_first(mesh: Mesh, count: int) -> Mesh:

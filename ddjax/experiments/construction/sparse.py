@@ -4,9 +4,8 @@ import math
 from collections.abc import Iterator
 from typing import Any
 
-import jax
-
 from ddjax.backend.memo import ObjectKey, compute_once
+from ddjax.backend.plan import current_plan
 from ddjax.data import Dataset, ReadOptions, digest_arrays
 from ddjax.data.preprocessing.scaling import is_sparse_badly_scaled, target_scaling
 from ddjax.data.sharing import load_shared_dataset
@@ -39,7 +38,8 @@ def load_sparse_or_dense(settings: Record, options: ReadOptions) -> Dataset:
       InputError: the dataset cannot be read, or it is too large for a setting that needs dense inputs.
     """
     if not (obstacle := next(list_dense_settings(settings), "")):
-        threshold = 1 if isinstance(settings, ObjectiveSettings) and jax.default_backend() == "cpu" else _LARGE
+        prefers_sparse = isinstance(settings, ObjectiveSettings) and current_plan().hardware.has_kernels
+        threshold = 1 if prefers_sparse else _LARGE
         dataset = load_shared_dataset(settings.dataset, options._replace(sparse_above=threshold))
         if not (obstacle := _explain_dense_linear_model(settings, dataset)):
             return dataset

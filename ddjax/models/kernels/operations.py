@@ -12,9 +12,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from ddjax.backend import sharding
 from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.fallbacks import passes_probe
+from ddjax.backend.plan import current_plan
 from ddjax.models import convolution as products
 from ddjax.models.kernels.compilation import load_kernels
 from ddjax.models.kernels.primitive import Axis, Geometry, call_kernel
@@ -33,7 +33,7 @@ def explain_unavailable() -> str:
 
     The reason is a clause that can follow the word "because" in a message.
     """
-    if sharding.mesh_platform() != "cpu" or working_dtype() != jnp.float32:
+    if not current_plan().hardware.has_kernels or working_dtype() != jnp.float32:
         return "the kernels are for float32 on CPUs"
     return explain_broken()
 

@@ -14,8 +14,8 @@ import numpy as np
 from jax import lax
 
 from ddjax.backend import unstable
+from ddjax.backend.cores import count_kernel_threads
 from ddjax.backend.footprint import KERNEL_PRIMITIVE
-from ddjax.backend.strategies import count_kernel_threads
 
 
 class Axis(NamedTuple):

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from ddjax.backend import sharding
+from ddjax.backend.plan import current_plan
 from ddjax.backend.unstable import is_tracer
 from ddjax.models.convolution import TORCH_LAYOUT
 from ddjax.models.kernels.operations import kernels_accept
@@ -71,7 +71,7 @@ def _call_layer(function: Callable, arrays: Sequence[jax.Array | None], *argumen
     """
     if not any(is_tracer(array) for array in arrays):
         return function(*arrays, *arguments, **options)
-    context = sharding.mesh_platform(), kernels_accept(cast(jax.Array, arrays[0]))  # the function reads these itself
+    context = current_plan().hardware, kernels_accept(cast(jax.Array, arrays[0]))  # the function reads these itself
     return _layer(arrays, function, arguments, tuple(options.items()), context)
 
 

@@ -19,7 +19,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 from ddjax.backend.exclusive import call_in_new_thread
-from ddjax.backend.fallbacks import drop_unsupported_options
 from ddjax.backend.mistakes import allow_rank_promotion
 from ddjax.errors import InputError
 from ddjax.models.convolution import conv_general_dilated
@@ -248,7 +247,7 @@ class _Comparison:
 def _compile_quickly(function: Callable) -> Callable:
     """Apply `jax.jit` with compiler optimizations turned off, which saves time for a function that runs only once."""
     options = {"xla_backend_optimization_level": 0, "xla_cpu_parallel_codegen_split_count": 1}
-    return jax.jit(function, compiler_options=drop_unsupported_options(options))
+    return jax.jit(function, compiler_options=options)
 
 
 def _finite_distance(got: Any, expected: np.ndarray) -> float:

@@ -7,14 +7,17 @@ import weakref
 from types import SimpleNamespace
 
 import jax
+import numpy as np
 import pytest
+from testlib.hardware import use_hardware
 from testlib.records import plain_record
 from testlib.tiny_runs import base_settings
 
 import ddjax
-from ddjax.backend import host, strategies
+from ddjax.backend import host
 from ddjax.backend.accelerators import free_accelerator_memory
 from ddjax.backend.memo import Memo
+from ddjax.backend.plan import current_plan
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, inputs
 from ddjax.experiments.construction.experiment import build
@@ -115,7 +118,7 @@ def test_the_estimate_includes_frozen_parameters():
 
 def test_the_fullest_accelerator_of_a_run_decides(monkeypatch):
     gpus = [SimpleNamespace(platform="gpu", free=free) for free in (9e9, 2e9, 9e9)]
-    mesh = SimpleNamespace(local_devices=gpus, is_multi_process=False)
+    mesh = SimpleNamespace(local_devices=gpus, devices=np.array(gpus), is_multi_process=False)
     simulation = SimpleNamespace(mesh=mesh, problem=(), traced=jax.make_jaxpr(lambda: 0)())
     monkeypatch.setattr(capacity, "free_accelerator_memory", lambda gpu: gpu.free)
     assert capacity._available_memory(simulation) == 2e9
@@ -130,6 +133,7 @@ def test_a_gpu_that_reports_no_limit_is_planned_as_a_gpu_and_refuses_nothing(mon
     assert "the GPU's allocator reports no limit" in capacity.check_and_describe_memory(experiment.simulation)
     estimate = estimate_experiment(experiment)
     assert (estimate.accelerator_memory, estimate.free_memory) == (12e9, math.inf)
-    assert strategies.chunk_size_that_fits("gpu", 10**6, 2**20) == 1024  # an eighth of 12 GB, rounded down
+    use_hardware(monkeypatch, "gpu")
+    assert current_plan().fit_into_memory(10**6, 2**20) == 1024  # an eighth of 12 GB, rounded down
     assert free_accelerator_memory(SimpleNamespace(platform="gpu", memory_stats=lambda: None)) == 12e9
     assert free_accelerator_memory(SimpleNamespace(platform="cpu", memory_stats=lambda: None)) is None

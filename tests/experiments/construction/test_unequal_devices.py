@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 
-from ddjax.backend import strategies
+from ddjax.backend import plan
 from ddjax.experiments import build
 from ddjax.learning.population import find_training_chunk
 
@@ -48,7 +48,7 @@ def test_devices_with_equally_many_steps_stay_vectorized(sizes, settings):
     ],
 )
 def test_large_minibatches_shrink_the_default_chunk_only_for_training(monkeypatch, settings, cores, chunk):
-    monkeypatch.setattr(strategies, "available_cores", lambda: cores)
+    monkeypatch.setattr(plan, "available_cores", lambda: cores)
     experiment = build_fedavg([100] * 32, local_epochs=0, **settings)
     assert find_chunk(experiment) == chunk
     assert experiment.population.groups[0].chunk >= 16

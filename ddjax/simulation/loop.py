@@ -1,0 +1,79 @@
+"""The loop over rounds, for a single run and for a batch.
+
+The number of rounds is an input, so that one program serves every length, every `eval_every` and every interruption.
+A GPU cannot run such a loop by itself: the host reads its condition in each iteration. An iteration therefore runs a
+block of `ExecutionPlan.block` rounds, and a second loop in the same program runs the remaining rounds one by one.
+Masking the surplus rounds of a block instead would copy the whole state in every round.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from ddjax.simulation.timing import Timing
+from ddjax.simulation.totals import Totals
+from ddjax.types import Info, Problem, Traffic
+
+
+class Course(NamedTuple):
+    """What one round passes to the next; in a batch, all but `round` have a leading axis of runs.
+
+    Attributes:
+      round: number of rounds that the loop has reached.
+      state: state of the algorithm, which has no meaning after the run has diverged.
+      totals: the totals, which stay as they were after the round in which the run diverged.
+      end: that round, or else `round`.
+    """
+
+    round: jax.Array
+    state: Any
+    totals: Totals
+    end: jax.Array
+
+    def after(self, state: Any, totals: Totals) -> Course:
+        """Return the course of one run after a further round, unless it had diverged before."""
+        keep_if_diverged = partial(jnp.where, self.totals.failed.any())
+        totals, end = jax.tree.map(keep_if_diverged, (self.totals, self.end), (totals, self.round + 1))
+        return Course(self.round + 1, state, totals, end)
+
+
+def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) -> Callable[..., tuple[Any, Totals]]:
+    """Make the body of every loop over rounds, from the function `round(key, state, problem, hyperparameters)`."""
+
+    def step(
+        key: jax.Array, state: Any, totals: Totals, problem: Problem, values: Any, timing: Timing | None
+    ) -> tuple[Any, Totals]:
+        # The key follows from the round's number, so results do not depend on where a run is interrupted.
+        key = jax.random.fold_in(key, state.round)
+        state, info = round(key, state, problem, values)
+        if timing:
+            timing = timing.with_jitter(key)
+        return state, totals.after(info, timing, message_bytes)
+
+    return step
+
+
+def repeat_rounds(run_round: Callable[[Course], Course], course: Course, until: jax.Array, block: int) -> Course:
+    """Run rounds up to the number `until`; stop early, at the end of a `block` of rounds, if all runs have diverged."""
+
+    def has_room(length: int, course: Course) -> jax.Array:
+        return (until - course.round >= length) & ~course.totals.failed.any(-1).all()
+
+    def run_block(course: Course) -> Course:
+        return jax.lax.fori_loop(0, block, lambda _, course: run_round(course), course)
+
+    if block > 1:
+        run_round = jax.jit(run_round)  # so that both loops share its trace and its lowering
+        course = jax.lax.while_loop(partial(has_room, block), run_block, course)
+    return jax.lax.while_loop(partial(has_room, 1), run_round, course)
+
+
+def replace_round(state: Any, round: jax.Array) -> Any:
+    """Return a state with another number of rounds, which may lie inside a wrapped state."""
+    leaves, structure = jax.tree.flatten(state)
+    position = jax.tree.unflatten(structure, range(len(leaves))).round
+    leaves[position] = round.astype(leaves[position].dtype)
+    return jax.tree.unflatten(structure, leaves)
