@@ -51,7 +51,7 @@ class Hardware:
       has_kernels: whether to use ddjax's C++ kernels for convolutions, pooling, sparse inputs and random numbers.
       is_cache_bound: whether to transpose, gather and exchange arrays in an order that keeps them in a core's cache.
       has_cheap_loops: whether a loop of unknown length costs no more than a fixed one, so that it may skip work.
-      block: number of rounds in a loop of fixed length; see `simulation.loop`.
+      block: largest number of rounds in a loop of fixed length; see `simulation.loop`.
       convolution: the strategy for convolutions, a key of `models.CONVOLUTIONS`.
       micro_batch: examples that a model with plain convolutions processes at a time; 0 for the whole minibatch.
       large_cnn_bytes: bytes of parameters from which convolutional models train one at a time; `None` for never.

@@ -23,6 +23,7 @@ from ddjax.backend.purposes import is_tracing_for
 
 _FEW_DEVICES = 32  # up to this number, XLA's default analysis of copies is kept
 _LONG_PROGRAM = 3000  # a round with more primitive operations counts as long
+_SLOW_ROUND = 1e-3  # seconds at the nominal speed (a guess)
 _CHUNKS_IN_MEMORY = 8  # a chunk leaves the rest of the memory to the state and the messages
 _TILE = 8  # a chunk that the memory limits is a multiple of this
 _OVERHEAD = 0.1  # fraction of an accelerator's memory that its driver and libraries may hold
@@ -42,11 +43,15 @@ class RoundShapes(NamedTuple):
       operations: number of primitive operations in the round.
       devices: number of simulated devices.
       has_idle_cores: whether some cores of the host have neither a shard nor another run to compute.
+      flops: floating-point operations of the round's matrix multiplications.
+      state_bytes: bytes of the algorithm's state.
     """
 
     operations: int = 0
     devices: int = 1
     has_idle_cores: bool = True
+    flops: float = 0.0
+    state_bytes: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,6 +64,7 @@ class ExecutionPlan:
       hardware: the thresholds.
       memory: bytes of one accelerator on which the run counts; 0 if only the cache limits its blocks.
       block: number of rounds in a loop of fixed length.
+      period: the same, if the run pauses only after whole blocks; otherwise 0.
       loop_options: compiler options for the loop over rounds.
       evaluation_options: compiler options for the evaluation.
       once_options: compiler options for a program that runs once, such as the initialization.
@@ -68,10 +74,17 @@ class ExecutionPlan:
     hardware: Hardware
     memory: int
     block: int
+    period: int
     loop_options: Options
     evaluation_options: Options
     once_options: Options
     trivial_options: Options
+
+    def choose_loops(self, rounds: int = 0) -> tuple[int, ...]:
+        """Choose the lengths of the blocks in which so many rounds run, one after another; see `simulation.loop`."""
+        if self.block == 1 or (self.period and rounds % self.period):
+            return (1,)
+        return (self.block,) if self.period else (self.block, 1)
 
     def choose_device_chunk(self, convolutional: bool, parameter_bytes: int, distills: bool = False) -> int | None:
         """Choose how many devices an accelerator processes at a time; `None` leaves that to `fit_into_memory`."""
@@ -170,11 +183,22 @@ class ExecutionPlan:
         return max(1, int(beside_evaluation / (UNDERESTIMATE * peak_bytes)))
 
 
-def make_plan(hardware: Hardware, memory: int, shapes: RoundShapes | None = None) -> ExecutionPlan:
-    """Make the plan of a run; before its round is traced, there are no `shapes`, which traced code does not need."""
+def make_plan(hardware: Hardware, memory: int, period: int = 0, shapes: RoundShapes | None = None) -> ExecutionPlan:
+    """Make the plan of a run.
+
+    Args:
+      hardware: the thresholds.
+      memory: the result of `find_plannable_memory`.
+      period: a number that divides all rounds at which the run is evaluated; 0 if they are unknown.
+      shapes: `None` until the round is traced. They decide nothing that traced code reads.
+    """
     shapes = shapes or RoundShapes()
     options = hardware.options
     is_long = shapes.operations > _LONG_PROGRAM
+    seconds = max(shapes.flops / hardware.flops, shapes.state_bytes / hardware.bandwidth)
+    # A slow round hides the wait for the host, and a block of such rounds would delay an interruption.
+    longest = 1 if is_long or seconds > _SLOW_ROUND else hardware.block
+    divisors = [length for length in range(longest, (longest - 1) // 2, -1) if period and period % length == 0]
     loop = dict(options.loop)
     if is_long:
         loop |= options.long_loop
@@ -185,7 +209,8 @@ def make_plan(hardware: Hardware, memory: int, shapes: RoundShapes | None = None
     return ExecutionPlan(
         hardware,
         memory,
-        block=1 if is_long else hardware.block,  # a long round hides the wait, and a block compiles it twice
+        block=max(divisors, default=longest),
+        period=1 if longest == 1 else max(divisors, default=0),
         loop_options=_defer_to_user(loop),
         evaluation_options=_defer_to_user({} if is_long else options.evaluation),
         once_options=_defer_to_user(options.once),

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
+from ddjax.backend.plan import ExecutionPlan, current_plan, follow_plan, make_plan
 from ddjax.backend.precision import matmul_precision
 from ddjax.benchmarks import workloads
 from ddjax.benchmarks.compiled import HloModule
@@ -67,7 +68,14 @@ def build_simulation(case: Case, mesh: jax.sharding.Mesh) -> Simulation:
     if case.mixing_product == "dense" or not (case.mixing_product or is_sparse(graph.matrices[0])):
         network = Dense(jax.ShapeDtypeStruct((case.devices, case.devices), jnp.float32))
     problem = problem_shapes(case, network)
-    return Simulation(algorithm._replace(check=lambda problem: None), problem, mesh)
+    with follow_plan(_plan_single_rounds(mesh)):
+        return Simulation(algorithm._replace(check=lambda problem: None), problem, mesh)
+
+
+def _plan_single_rounds(mesh: jax.sharding.Mesh) -> ExecutionPlan:
+    """Return the plan for a mesh without its blocks of rounds, because the costs are those of the loop's body."""
+    plan = current_plan(mesh)
+    return make_plan(dataclasses.replace(plan.hardware, block=1), plan.memory)
 
 
 def plan_row(target: Target, case: Case) -> dict:
@@ -92,7 +100,8 @@ def plan_row(target: Target, case: Case) -> dict:
         refusal = None
         try:
             if case.runs_at_once:
-                compiled = workloads.build_batch(case, planned.problem, planned.mesh)[1].lower().compile()
+                with follow_plan(planned.plan):
+                    compiled = workloads.build_batch(case, planned.problem, planned.mesh)[1].lower().compile()
             else:
                 compiled = planned.lower("measure" if case.work == "evaluation" else "advance").compile()
         except jax.errors.JaxRuntimeError as error:

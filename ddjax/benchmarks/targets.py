@@ -55,7 +55,8 @@ def _h100(chips: int) -> Target:
     memory, bandwidth = (
         int(re.findall(rf"{name}: (\d+)", description)[0]) for name in ("device_memory_size", "memory_bandwidth")
     )
-    fraction = os.environ.get("XLA_CLIENT_MEM_FRACTION") or os.environ.get("XLA_PYTHON_CLIENT_MEM_FRACTION") or "0.75"
+    # By default, JAX's pool may grow over all that the driver leaves.
+    fraction = os.environ.get("XLA_CLIENT_MEM_FRACTION") or os.environ.get("XLA_PYTHON_CLIENT_MEM_FRACTION") or "0.99"
     try:
         usable = number_in_range(0, 1, positive=True)(fraction)  # fraction of a GPU's memory that JAX may take
     except ValueError as error:

@@ -32,7 +32,7 @@ optimizer step and, for distillation and D-SGD, also of the device's share of th
 
 With `--target`, nothing is allocated or run. The command compiles the same programs from the shapes of their arrays,
 each in a fresh process. A row describes the compiled program on one chip, for one round or one evaluation.
-docs/execution.md says how accurate these predictions are.
+Use these estimates to compare compiled programs; they do not predict wall-clock time.
 
 - `fits`: whether `held_bytes` (the data and the training state) and `temporary_bytes` fit into `available_bytes`. If
   the compiler refuses the program, `refusal` holds the compiler's message, and other values are missing.

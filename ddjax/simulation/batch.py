@@ -89,8 +89,16 @@ class Batch:
 
     @cached_property
     def _inputs(self) -> tuple:
-        pairs = zip(self._columns, self._axes, strict=True)
-        return self.place(tuple(column[0] if axis is None else _stack_column(column) for column, axis in pairs))
+        leaves = [column[0] for column in self._columns]
+        differing = [number for number, axis in enumerate(self._axes) if axis is not None]
+        # The data of a batch can fill an accelerator's memory, which may be larger than that of the host.
+        placed = [number for number in differing if self._first.plan.memory and isinstance(leaves[number], jax.Array)]
+        stacks = self.stack([*zip(*(self._columns[number] for number in placed), strict=True)]) if placed else ()
+        for number, stack in zip(placed, stacks, strict=True):
+            leaves[number] = stack
+        for number in {*differing} - {*placed}:
+            leaves[number] = _stack_column(self._columns[number])
+        return self.place(tuple(leaves))
 
     def place(self, tree: Any) -> Any:
         """Put arrays on the accelerator of the batch."""
@@ -107,7 +115,7 @@ class Batch:
         return self.stack([run.init(key) for run, key in zip(self._simulations, self._keys, strict=True)])
 
     def stack(self, states: Sequence[Any]) -> Any:
-        """Stack the states of all runs."""
+        """Stack the states of all runs, or other pytrees."""
         return self._call(self._programs.stack, states)
 
     def take(self, states: Any, run: int) -> Any:
@@ -122,7 +130,8 @@ class Batch:
           as they were after that round, and its state has no meaning.
         """
         bounds = np.int32(start), np.int32(until)
-        return self._call(self._programs.advance, states, self.place(totals), *bounds, self._inputs, self._constants)
+        inputs = self._inputs, self._constants, self._first.plan.choose_loops(until - start)
+        return self._call(self._programs.advance, states, self.place(totals), *bounds, *inputs)
 
     def measure(self, states: Any) -> tuple[Measures, DivergenceMonitor]:
         """Do what `launch_evaluation` does for all runs; the results have a leading axis of runs."""
@@ -135,7 +144,7 @@ class Batch:
 
     def precompile(self, *programs: str, totals: Totals | None = None) -> None:
         """Prepare the programs behind these methods (see `Program.precompile`), if need be for other `totals`."""
-        states, *_, inputs, _ = loop = self._describe_loop(totals or self._first.shapes.totals)
+        states, *_, inputs, _, _ = loop = self._describe_loop(totals or self._first.shapes.totals)
         arguments = {
             "init": (inputs,),
             "advance": loop,
@@ -160,7 +169,7 @@ class Batch:
         pairs = zip(self._columns, self._axes, strict=True)
         leaves = tuple(tree_shapes(column[0]) if axis is None else describe_stack(column[0]) for column, axis in pairs)
         number = jax.ShapeDtypeStruct((), np.int32)
-        return *stacked, number, number, self.place(leaves), self._constants
+        return *stacked, number, number, self.place(leaves), self._constants, self._first.plan.choose_loops()
 
 
 def _find_axis_of_runs(column: Sequence[Any]) -> int | None:
@@ -218,10 +227,10 @@ def _compile_batch(
     step_runs = jax.vmap(step_run, (by_run, axes, None), by_run, axis_name=RUNS)
 
     def advance(
-        states: Any, totals: Totals, start: jax.Array, until: jax.Array, leaves: tuple, constants: Any
+        states: Any, totals: Totals, start: jax.Array, until: jax.Array, leaves: tuple, constants: Any, loops: tuple
     ) -> tuple:
         course = Course(start, states, totals, jnp.full(size, start))
-        return repeat_rounds(lambda course: step_runs(course, leaves, constants), course, until, plan.block)[1:]
+        return repeat_rounds(lambda course: step_runs(course, leaves, constants), course, until, loops)[1:]
 
     def stack(states: Sequence[Any]) -> Any:
         return jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)
@@ -233,7 +242,7 @@ def _compile_batch(
     compiled = partial(Program, mesh=mesh, plan=plan, out_shardings=sharding.replicated_sharding(mesh))
     return _Programs(
         compiled(init, compiler_options=plan.once_options) if init_run else None,
-        compiled(advance, donate_argnums=(0,), compiler_options=plan.loop_options),
+        compiled(advance, static_argnums=(6,), donate_argnums=(0,), compiler_options=plan.loop_options),
         compiled(measure, compiler_options=plan.evaluation_options),
         compiled(stack, compiler_options=plan.trivial_options),
         compiled(take, out_shardings=simulation.layout),

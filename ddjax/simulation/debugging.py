@@ -48,7 +48,9 @@ class EagerSimulation(Simulation):
             with _eagerly():
                 return algorithm.init(jax.random.fold_in(key, 0), problem)
 
-        def advance(key: jax.Array, state: Any, totals: Totals, problem: Problem, _: Any, until: Any, timing: Any):
+        def advance(
+            key: jax.Array, state: Any, totals: Totals, problem: Problem, _: Any, until: Any, timing: Any, loops: Any
+        ):
             while state.round < until and not totals.failed.any():
                 arguments = jax.random.fold_in(jax.random.fold_in(key, 1), state.round), state, problem
                 with _eagerly():

@@ -2,8 +2,9 @@
 
 The number of rounds is an input, so that one program serves every length, every `eval_every` and every interruption.
 A GPU cannot run such a loop by itself: the host reads its condition in each iteration. An iteration therefore runs a
-block of `ExecutionPlan.block` rounds, and a second loop in the same program runs the remaining rounds one by one.
-Masking the surplus rounds of a block instead would copy the whole state in every round.
+block of `ExecutionPlan.block` rounds. If no block divides the intervals between evaluations, a second loop in the same
+program runs the remaining rounds one by one, and the program takes half as long again to compile. Masking the surplus
+rounds of a block instead would copy the whole state in every round.
 """
 
 from collections.abc import Callable
@@ -56,19 +57,24 @@ def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) ->
     return step
 
 
-def repeat_rounds(run_round: Callable[[Course], Course], course: Course, until: jax.Array, block: int) -> Course:
-    """Run rounds up to the number `until`; stop early, at the end of a `block` of rounds, if all runs have diverged."""
+def repeat_rounds(
+    run_round: Callable[[Course], Course], course: Course, until: jax.Array, loops: tuple[int, ...]
+) -> Course:
+    """Run rounds up to the number `until`, in blocks of each length in `loops`; stop once all runs have diverged."""
 
     def has_room(length: int, course: Course) -> jax.Array:
         return (until - course.round >= length) & ~course.totals.failed.any(-1).all()
 
-    def run_block(course: Course) -> Course:
-        return jax.lax.fori_loop(0, block, lambda _, course: run_round(course), course)
+    def run_block(length: int, course: Course) -> Course:
+        if length == 1:
+            return run_round(course)
+        return jax.lax.fori_loop(0, length, lambda _, course: run_round(course), course)
 
-    if block > 1:
-        run_round = jax.jit(run_round)  # so that both loops share its trace and its lowering
-        course = jax.lax.while_loop(partial(has_room, block), run_block, course)
-    return jax.lax.while_loop(partial(has_room, 1), run_round, course)
+    if len(loops) > 1:
+        run_round = jax.jit(run_round)  # so that the loops share its trace and its lowering
+    for length in loops:
+        course = jax.lax.while_loop(partial(has_room, length), partial(run_block, length), course)
+    return course
 
 
 def replace_round(state: Any, round: jax.Array) -> Any:

@@ -14,7 +14,7 @@ from ddjax.backend import sharding, unstable
 from ddjax.backend.accelerators import runs_on_host
 from ddjax.backend.cores import has_idle_cores
 from ddjax.backend.eager import abstract_key, infer_shapes, is_eager, mute_debugging
-from ddjax.backend.footprint import operation_count, unpadded_bytes
+from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
 from ddjax.backend.keys import place_key
 from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import allow_rank_promotion, check_repeatable, explain_mistakes
@@ -239,13 +239,22 @@ class Simulation:
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh), follow_plan(self.plan):
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
 
+    def _describe_round(self, traced: jax.stages.Traced) -> RoundShapes:
+        program = open_program(traced)
+        return RoundShapes(
+            operations=operation_count(program),
+            devices=traced.out_info[1].loss.size,
+            has_idle_cores=has_idle_cores(len(self.mesh.local_devices)),
+            flops=sum(matmul_flops(program)),
+            state_bytes=sum(map(unpadded_bytes, jax.tree.leaves(self.shapes.state))),
+        )
+
     def _compile(self, traced: jax.stages.Traced) -> None:
         """Set up the jitted programs around the `traced` round; each is compiled when it is first called."""
         make = self._make
         always_averages = self._always_averages
-        operations = operation_count(open_program(traced))
-        shapes = RoundShapes(operations, traced.out_info[1].loss.size, has_idle_cores(len(self.mesh.local_devices)))
-        plan = self.plan = make_plan(self.plan.hardware, self.plan.memory, shapes)
+        shapes = self._describe_round(traced)
+        plan = self.plan = make_plan(self.plan.hardware, self.plan.memory, self.plan.period, shapes)
         rules = StateLayout(self.mesh, {sum(self._groups), *self._groups}, self._current.extras.get("shared", ()))
         layout = self.layout = rules.between_calls(self.shapes.state)
         replicated = sharding.replicated_sharding(self.mesh)
@@ -263,7 +272,7 @@ class Simulation:
 
         step = make_step(round, self.message_bytes)
 
-        def advance(key, state, totals, problem, hyperparameters, until, timing):
+        def advance(key, state, totals, problem, hyperparameters, until, timing, loops):
             key = jax.random.fold_in(key, 1)  # `init` uses the key 0
 
             def run_round(course: Course) -> Course:
@@ -271,19 +280,18 @@ class Simulation:
                     key, rules.constrain(course.state), course.totals, problem, hyperparameters, timing
                 )
                 state = rules.constrain(state)
-                if plan.block == 1:  # no round follows the one in which the run diverges
+                if loops == (1,):  # no round follows the one in which the run diverges
                     return Course(state.round, state, totals, state.round)
                 return course.after(state, totals)
 
             start = Course(state.round, rules.constrain(state), totals, state.round)
-            course = repeat_rounds(run_round, start, until, plan.block)
+            course = repeat_rounds(run_round, start, until, loops)
             return rules.constrain(replace_round(course.state, course.end)), course.totals
 
         traceable_init = None if "start" in self._current.extras else init
         self._core = Core(make.source, make, make.compiles_values, traceable_init, step, measure, {})
         compiled = partial(Program, mesh=self.mesh, plan=plan, out_shardings=replicated)
-        state_bytes = sum(map(unpadded_bytes, jax.tree.leaves(self.shapes.state)))
-        if self._is_in_sweep and state_bytes <= _EXPANDED_ON_HOST:
+        if self._is_in_sweep and shapes.state_bytes <= _EXPANDED_ON_HOST:
             self._init = compiled(init, defers_broadcasts=True, compiler_options=plan.once_options)
         else:
             self._init = compiled(init, out_shardings=layout, compiler_options=plan.once_options)
@@ -292,7 +300,11 @@ class Simulation:
         self._apply = compiled(apply, static_argnums=(0,))
         # The state is donated, so it is updated in place. The totals are not, so that `renew` can reuse its zeros.
         self._advance = compiled(
-            advance, donate_argnums=(1,), out_shardings=(layout, replicated), compiler_options=plan.loop_options
+            advance,
+            static_argnums=(7,),
+            donate_argnums=(1,),
+            out_shardings=(layout, replicated),
+            compiler_options=plan.loop_options,
         )
         self._record = Program(
             lambda state, problem, measure: measure(state, problem), self.mesh, static_argnums=(2,), plan=plan
@@ -381,7 +393,7 @@ class Simulation:
         if program == "init":
             return self._init, (key, *inputs)
         totals, until = self._place((self.shapes.totals, jax.ShapeDtypeStruct((), np.int32)))
-        return self._advance, (key, state, totals, *inputs, until, self.timing)
+        return self._advance, (key, state, totals, *inputs, until, self.timing, self.plan.choose_loops())
 
     def init(self, key: jax.Array) -> Any:
         """Compute the state before the first round."""
@@ -443,10 +455,11 @@ class Simulation:
 
     def _run_until(self, key: jax.Array, state: Any, totals: Totals, until: int) -> tuple[Any, Totals]:
         state = self._place(state, self.layout)
+        rounds = int(until) - int(state.round) if self.plan.block > 1 else 0
         with jax.set_mesh(self.mesh):
             key = place_key(key, self.mesh)
             inputs = self.problem, self.hyperparameters, self._place(np.int32(until)), self.timing
-            return self._advance(key, state, totals, *inputs)
+            return self._advance(key, state, totals, *inputs, self.plan.choose_loops(rounds))
 
     def record(
         self, key: jax.Array, state: Any, rounds: Any, measure: Callable[[Any, Problem], Any]

@@ -95,16 +95,28 @@ def test_a_gpu_trains_one_large_cnn_at_a_time():
 def test_the_loop_is_a_cuda_graph_only_on_request():
     assert not PLANS["gpu"].loop_options
     graph = add_cuda_graph(PLANS["gpu"])
-    operations = make_plan(graph.hardware, graph.memory, RoundShapes(100)).loop_options["xla_gpu_enable_command_buffer"]
+    operations = make_plan(graph.hardware, graph.memory, 0, RoundShapes(100)).loop_options[
+        "xla_gpu_enable_command_buffer"
+    ]
     assert {"WHILE", "CONVOLUTION"} <= {*operations.split(",")}
     assert jax.jit(lambda: 1, compiler_options=dict(graph.loop_options))() == 1  # XLA knows these options
 
 
+@pytest.mark.parametrize(
+    ("period", "loops"), [(100, (10,)), (25, (5,)), (7, (7,)), (97, (10, 1)), (3, (10, 1)), (0, (10, 1))]
+)
+def test_a_gpus_block_divides_the_intervals_between_evaluations_if_it_can(period, loops):
+    assert make_plan(ROWS["gpu"], CARD, period).choose_loops(2 * period) == loops
+    for slow in RoundShapes(operations=10**4), RoundShapes(flops=1e12), RoundShapes(state_bytes=10**10):
+        assert make_plan(ROWS["gpu"], CARD, period, slow).choose_loops(period) == (1,)
+    assert make_plan(ROWS["cpu"], 0, period) == PLANS["cpu"]  # so that any two intervals share a program
+
+
 def test_a_users_flags_for_xla_override_the_plan(monkeypatch):
     name = "xla_cpu_copy_insertion_use_region_analysis"
-    assert name in make_plan(ROWS["cpu"], 0, RoundShapes(devices=64)).loop_options
+    assert name in make_plan(ROWS["cpu"], 0, shapes=RoundShapes(devices=64)).loop_options
     monkeypatch.setenv("XLA_FLAGS", f"--{name}=false")
-    assert name not in make_plan(ROWS["cpu"], 0, RoundShapes(devices=64)).loop_options
+    assert name not in make_plan(ROWS["cpu"], 0, shapes=RoundShapes(devices=64)).loop_options
 
 
 def test_a_stored_plan_outlives_a_change_of_the_table(monkeypatch):

@@ -314,8 +314,8 @@ def test_memory_of_a_gpu_is_what_jax_takes(monkeypatch):
     monkeypatch.delenv("XLA_PYTHON_CLIENT_MEM_FRACTION", raising=False)
     usual = targets.TARGETS.parse("h100:1").build().available_bytes
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")
-    assert targets.TARGETS.parse("h100:1").build().available_bytes == pytest.approx(usual * 0.9 / 0.75, abs=2)
-    assert 60e9 < usual < 80e9
+    assert targets.TARGETS.parse("h100:1").build().available_bytes == pytest.approx(usual * 0.9 / 0.99, abs=2)
+    assert 80e9 < usual < 86e9
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "most")
     with pytest.raises(InputError, match="XLA_CLIENT_MEM_FRACTION must be a positive number up to 1, got 'most'"):
         targets.TARGETS.parse("h100:1").build()

@@ -72,6 +72,17 @@ def test_one_program_with_a_fixed_block_runs_any_number_of_rounds(monkeypatch):
         np.testing.assert_allclose(leaf, expected, rtol=1e-5)
 
 
+@pytest.mark.parametrize(("rounds", "eval_every", "loops"), [(60, 30, 1), (60, 13, 2)])
+def test_a_run_compiles_its_rounds_once_and_can_still_pause_anywhere(monkeypatch, rounds, eval_every, loops):
+    use_hardware(monkeypatch, "gpu")
+    experiment = build(**base_settings("dsgd", rounds=rounds, eval_every=eval_every))
+    simulation = experiment.simulation
+    assert experiment.run()[-1].steps == 4 * rounds
+    ((*_, lengths),) = {key[2:3] for key in simulation._advance._variants}
+    assert len(lengths) == loops
+    assert int(simulation.advance(KEY, simulation.init(KEY), simulation.zeros(), 17)[0].round) == 17
+
+
 def test_a_run_that_diverges_inside_a_block_reports_that_round(monkeypatch):
     settings = base_settings("dsgd", dataset="synthetic_regression", learning_rate=2, rounds=200, eval_every=200)
     messages = []

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import functools
+import math
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
@@ -17,7 +18,7 @@ from ddjax.backend.eager import abstract_key
 from ddjax.backend.keys import make_key
 from ddjax.backend.memo import end_handover, hand_over_results, is_sharing
 from ddjax.backend.mistakes import explain_mistakes
-from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, follow_plan
+from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, follow_plan, make_plan
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
 from ddjax.data.owners import place_owners
@@ -420,7 +421,7 @@ class _Assembler(NamedTuple):
         """Reuse the compiled programs of `like` if they serve this run, and otherwise make a new simulation."""
         values = self.hyperparameters
         like = self.like
-        plan = current_plan()
+        plan = _plan_pauses(settings)
         context = self.mesh, plan, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
         make = Blueprint(settings, self.shapes, self.facts["outputs"], self.groups, self.black, context)
         source = like and open_core(like).source
@@ -437,7 +438,7 @@ class _Assembler(NamedTuple):
             return earlier, like.with_problem(problem, values, speeds)
         simulate = EagerSimulation if settings.debug else Simulation
         # This raises errors for a wrong combination of settings before any file is written.
-        with follow_plan(add_cuda_graph(plan) if settings.cuda_graph else plan):
+        with follow_plan(plan):
             return make, simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
 
     def examine(self, experiment: Experiment) -> None:
@@ -476,6 +477,15 @@ class _Assembler(NamedTuple):
         network = sharding.place_on_mesh(graph.network, sharding.replicated_sharding(self.mesh))
         placed = experiment.problem._replace(network=network)
         return self.assemble(changed, graph, problem._replace(network=graph.network), placed)
+
+
+def _plan_pauses(settings: Record) -> ExecutionPlan:
+    """Return the current plan with the loop that suits this run; studies and `autotune` pause at any round."""
+    plan = current_plan()
+    if settings.cuda_graph:
+        return add_cuda_graph(plan)
+    is_regular = not (settings.autotune or isinstance(settings, ObjectiveSettings))
+    return make_plan(plan.hardware, plan.memory, math.gcd(settings.eval_every, settings.rounds) if is_regular else 0)
 
 
 def _record_pretrained_models(settings: Record, facts: data.Metadata) -> None:
