@@ -133,7 +133,7 @@ class Batch:
         inputs = self._inputs, self._constants, self._first.plan.choose_loops(until - start)
         return self._call(self._programs.advance, states, self.place(totals), *bounds, *inputs)
 
-    def measure(self, states: Any) -> tuple[Measures, DivergenceMonitor]:
+    def measure(self, states: Any) -> tuple[Measures, DivergenceMonitor | None]:
         """Do what `launch_evaluation` does for all runs; the results have a leading axis of runs."""
         return self._call(self._programs.measure, states, self._inputs)
 
@@ -207,8 +207,8 @@ def _compile_batch(
 
         return map_runs(start, leaves)
 
-    def measure(states: Any, leaves: tuple) -> tuple[Measures, DivergenceMonitor]:
-        def evaluate(run: _RunInputs, state: Any) -> tuple[Measures, DivergenceMonitor]:
+    def measure(states: Any, leaves: tuple) -> tuple[Measures, DivergenceMonitor | None]:
+        def evaluate(run: _RunInputs, state: Any) -> tuple[Measures, DivergenceMonitor | None]:
             return measure_run(state, run.problem, run.hyperparameters, run.evaluation)
 
         return map_runs(evaluate, leaves, states)

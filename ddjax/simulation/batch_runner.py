@@ -61,7 +61,9 @@ class _BatchRunner:
         """Initialize and evaluate all runs."""
         self._states = self._batch.init()
         results = jax.device_get(self._batch.measure(self._states))
-        monitors = [self._simulations[0].zeros().watch] * self._width  # copies and failed runs are not monitored
+        monitors: list[Any] = [
+            self._simulations[0].zeros().watch
+        ] * self._width  # copies and failed runs are not monitored
         errors: list[Step] = []
         for run, simulation in enumerate(self._simulations):
             get_state = self._defer_state(run)

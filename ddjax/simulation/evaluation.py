@@ -4,6 +4,7 @@ Programs are shared if their lowered texts are equal (see `programs.py`). The ev
 for all algorithms with equal models, and the host adapts its results to the run.
 """
 
+import operator
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -44,11 +45,12 @@ def prepare_evaluation(problem: Problem) -> EvaluationInputs:
 
 def evaluate_models(
     algorithm: Algorithm, state: Any, problem: Problem, inputs: EvaluationInputs, always_averages: bool
-) -> tuple[Measures, DivergenceMonitor]:
+) -> tuple[Measures, DivergenceMonitor | None]:
     """Evaluate a state, and make the divergence monitor of a run that begins with it; see `expand_results`.
 
     If all devices predict with one model, the results have one row instead of `N`, and so do not depend on `N`. With
     `always_averages`, the model with the devices' mean parameters is scored even if the algorithm does not ask for it.
+    Several accelerators would exchange private examples for the monitor in every evaluation, so they return `None`.
     """
     models = find_models(partial(algorithm.predict, state)) or ()
     scored = algorithm.extras.get("scored")
@@ -57,9 +59,12 @@ def evaluate_models(
         single = models[0]._replace(group=models[0].group._replace(size=1))
         algorithm = algorithm._replace(predict=lambda state, x: predict_groups([single], x))
     elif always_averages and "average" not in algorithm.extras and _are_trained_models(models, algorithm, state):
-        average = partial(average_model, algorithm.extras["population"], scored)
+        optimizer = jax.tree.map(operator.itemgetter(0), models[0].devices.optimizer)  # a learner may unpack it
+        average = partial(average_model, algorithm.extras["population"], scored, optimizer=optimizer)
         algorithm = algorithm._replace(extras={**algorithm.extras, "average": average})
     measures = evaluate_algorithm(algorithm, state, problem, inputs.weights, has_one_model)
+    if sharding.spans_shards():
+        return measures, None
     return measures, init_divergence_monitor(algorithm, state, problem, inputs.rows)
 
 
@@ -73,8 +78,8 @@ def _are_trained_models(models: Sequence[GroupModels], algorithm: Algorithm, sta
 
 
 def expand_results(
-    measures: Measures, monitor: DivergenceMonitor, algorithm: Algorithm, devices: int
-) -> tuple[Measures, DivergenceMonitor]:
+    measures: Measures, monitor: DivergenceMonitor | None, algorithm: Algorithm, devices: int
+) -> tuple[Measures, DivergenceMonitor | None]:
     """Give the results of `evaluate_models`, on the host, a row for each device and only the algorithm's own scores."""
 
     def expand(leaf: np.ndarray) -> np.ndarray:
@@ -88,7 +93,7 @@ def expand_results(
 
 
 def average_model(
-    population: Population, scored: jax.Array | None, state: Any
+    population: Population, scored: jax.Array | None, state: Any, optimizer: Any = ()
 ) -> Callable[[jax.Array], jax.Array] | None:
     """Average the parameters of the devices in the mask `scored`, and return the prediction function of that model.
 
@@ -98,7 +103,7 @@ def average_model(
         return None
 
     def mean(leaf: jax.Array) -> jax.Array:
-        return leaf.mean(0, where=None if scored is None else expand_like(scored, leaf))
+        return leaf.mean(0, where=None if scored is None else expand_like(scored, leaf)).astype(leaf.dtype)
 
     params = jax.tree.map(mean, state.devices[0].params)
-    return partial(population.groups[0].learner.predict, Device(params, ()))
+    return partial(population.groups[0].learner.predict, Device(params, optimizer))

@@ -149,6 +149,8 @@ def iterate(
     if resume is None:
         with waiting_for("initializing the devices"):
             precompile(simulation, "init")
+            if simulation.mesh.size > 1:
+                precompile(simulation, "begin")
             state = simulation.init(key)
         with waiting_for("compiling the evaluation"):
             simulation.lower("measure").compile()
@@ -205,7 +207,7 @@ def _evaluate_start(simulation: Simulation, state: Any) -> tuple[Snapshot, Evalu
         results = jax.device_get(launch_evaluation(simulation, state))
         measures, monitor = complete_measures(simulation, results, lambda: state)
     messages, evaluation = summarize_start(simulation, measures, lambda: state)
-    totals = simulation.renew(simulation.zeros()._replace(watch=monitor))
+    totals = simulation.renew(simulation.zeros()._replace(watch=monitor)) if monitor else simulation.begin(state)
     return Snapshot(state, messages, totals, 0.0), evaluation
 
 

@@ -63,7 +63,7 @@ class Core(NamedTuple):
     compiles_values: bool
     init: Callable[..., Any] | None
     step: Callable[..., tuple[Any, Totals]]
-    measure: Callable[..., tuple[Measures, DivergenceMonitor]]
+    measure: Callable[..., tuple[Measures, DivergenceMonitor | None]]
     derived: dict[Any, Any]
 
 
@@ -514,7 +514,7 @@ def get_evaluation_inputs(simulation: Simulation) -> EvaluationInputs:
     return simulation._evaluation_inputs
 
 
-def launch_evaluation(simulation: Simulation, state: Any) -> tuple[Measures, DivergenceMonitor]:
+def launch_evaluation(simulation: Simulation, state: Any) -> tuple[Measures, DivergenceMonitor | None]:
     """Call the compiled evaluation, without waiting for its results; `complete_measures` takes them on the host."""
     placed = simulation._place(state, simulation.layout)
     with jax.set_mesh(simulation.mesh):
@@ -524,8 +524,8 @@ def launch_evaluation(simulation: Simulation, state: Any) -> tuple[Measures, Div
 
 
 def complete_measures(
-    simulation: Simulation, results: tuple[Measures, DivergenceMonitor], get_state: Callable[[], Any]
-) -> tuple[Measures, DivergenceMonitor]:
+    simulation: Simulation, results: tuple[Measures, DivergenceMonitor | None], get_state: Callable[[], Any]
+) -> tuple[Measures, DivergenceMonitor | None]:
     """Turn the fetched results of an evaluation into those of `Simulation.measure`; few runs need their state for this.
 
     Raises:

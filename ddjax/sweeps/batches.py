@@ -160,7 +160,7 @@ def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int, is_s
     width = plan.choose_batch_width(rounds * len(runs), estimate.parameters, estimate.round_memory, estimate.memory)
     if not (is_shared or plan.hardware.batch_bytes):  # the cores of a CPU are workers too
         return width
-    leaves_work_for_others = max(1, _MOST_ROUNDS // rounds, total // _FEWEST_BATCHES)
+    leaves_work_for_others = max(1, _MOST_ROUNDS // max(rounds, 1), total // _FEWEST_BATCHES)
     return min(width, leaves_work_for_others)
 
 

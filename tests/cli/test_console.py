@@ -16,6 +16,7 @@ import pytest
 from testlib.commands import FAST, call, settings, summary
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.backend.plan import current_plan
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli import train
 from ddjax.cli.console import print_wall_time
@@ -204,7 +205,8 @@ def untraced(monkeypatch):
 
     def simulation(make, problem, mesh, hyperparameters, timing, **_):
         sizes = make(hyperparameters).message_bytes(problem)
-        return SimpleNamespace(problem=problem, mesh=mesh, message_bytes=sizes, reads_reference=lambda: True)
+        parts = {"problem": problem, "mesh": mesh, "plan": current_plan(), "message_bytes": sizes}
+        return SimpleNamespace(**parts, reads_reference=lambda: True)
 
     monkeypatch.setattr("ddjax.experiments.construction.experiment.Simulation", simulation)
 

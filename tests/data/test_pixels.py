@@ -16,17 +16,17 @@ SETTINGS = {"dataset": (IMAGES, np.arange(120) % 2), "models": "linear", "device
 @pytest.mark.parametrize(
     ("limit", "settings"),
     [
-        ("_BEYOND_CACHE", {"algorithm": "fedavg", "participation": 0.5, "batch_size": 2}),
-        ("_MANY", {"algorithm": "dsgd"}),
+        (2**28, {"algorithm": "fedavg", "participation": 0.5, "batch_size": 2}),
+        (0, {"algorithm": "dsgd"}),
     ],
 )
 def test_pixels_that_stay_bytes_give_the_same_run(monkeypatch, limit, settings):
     floats = build(**SETTINGS, **settings)
     use_hardware(monkeypatch, pixel_values=0)
-    monkeypatch.setattr(pixels, limit, 0)
+    monkeypatch.setattr(pixels, "_MANY", limit)
     in_bytes = build(**SETTINGS, **settings)
     assert in_bytes.simulation.problem.x.rows.dtype == np.uint8
-    assert (in_bytes.simulation.problem.x_test.rows.dtype == np.uint8) == (limit == "_MANY")
+    assert (in_bytes.simulation.problem.x_test.rows.dtype == np.uint8) == (limit == 0)
     np.testing.assert_array_max_ulp(np.asarray(in_bytes.simulation.problem.x), np.asarray(floats.simulation.problem.x))
     result, expected = in_bytes.run()[-1], floats.run()[-1]
     np.testing.assert_allclose(result.loss, expected.loss, rtol=1e-6)

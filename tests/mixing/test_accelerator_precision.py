@@ -54,7 +54,7 @@ COMPONENTS = {
 
 @pytest.mark.parametrize(("algorithm", "settings"), COMPONENTS.values(), ids=COMPONENTS)
 def test_only_training_multiplies_in_the_lower_precision(algorithm, settings, monkeypatch):
-    monkeypatch.setattr(execution, "_matmul_precision", lambda settings: "bfloat16")
+    monkeypatch.setattr(execution, "matmul_precision", lambda precision: "bfloat16")
     text = build(**base_settings(algorithm, **settings)).simulation.lower().as_text()
     products = re.findall(r"dot_general .* precision = \[(\w+).* : (.*)", text)
     assert {precision for precision, types in products if "77x" in types} == {"HIGHEST"}

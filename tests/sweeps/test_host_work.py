@@ -43,7 +43,7 @@ def test_algorithms_with_equal_models_share_their_evaluation_and_their_start(com
     assert has_average.to_dict() == {name: name == "dsgd" for name in algorithms}
 
 
-@pytest.mark.parametrize("algorithm", ["distillation", "dsgd", "fedavg"])
+@pytest.mark.parametrize("algorithm", ["distillation", "dsgd", "fedavg", "fml"])
 def test_shared_programs_give_the_results_of_a_single_run(algorithm):
     settings = TINY | {"algorithm": algorithm, "private_test": 0.2 if algorithm == "dsgd" else None}
     alone = pd.DataFrame(ddjax.train(**settings).metrics).drop(columns=["seconds_train", "rounds_per_second"])
