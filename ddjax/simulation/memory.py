@@ -22,7 +22,7 @@ def estimate_run_memory(simulation: Simulation) -> tuple[int, int]:
     size = simulation.plan.count_bytes
     trees = [(simulation.problem, jax.tree.map(lambda leaf: leaf.sharding, simulation.problem))]
     trees += [(simulation.shapes.state, simulation.layout)]
-    total: float = sum(map(size, jax.tree.leaves(simulation.shapes.totals)))
+    total: float = 3 * sum(map(size, jax.tree.leaves(simulation.shapes.totals)))  # zeros, and before and after a call
     total += sum(map(size, list_constants(simulation.traced)))
     for tree, layouts in trees:
         for leaf, layout in zip(jax.tree.leaves(tree), jax.tree.leaves(layouts), strict=True):
