@@ -80,6 +80,13 @@ class ExecutionPlan:
     once_options: Options
     trivial_options: Options
 
+    def choose_period(self, rounds: int, eval_every: int) -> int:
+        """Choose a length of blocks that divides all intervals between evaluations; 0 if they need a second loop."""
+        longest = max(1, min(self.hardware.block, eval_every, rounds))
+        lengths = range((longest + 1) // 2, longest + 1)
+        divisors = [length for length in lengths if math.gcd(rounds, eval_every) % length == 0]
+        return max(divisors, default=0 if longest == self.hardware.block else 1)
+
     def choose_loops(self, rounds: int = 0) -> tuple[int, ...]:
         """Choose the lengths of the blocks in which so many rounds run, one after another; see `simulation.loop`."""
         if self.block == 1 or (self.period and rounds % self.period):
@@ -189,7 +196,7 @@ def make_plan(hardware: Hardware, memory: int, period: int = 0, shapes: RoundSha
     Args:
       hardware: the thresholds.
       memory: the result of `find_plannable_memory`.
-      period: a number that divides all rounds at which the run is evaluated; 0 if they are unknown.
+      period: the result of `ExecutionPlan.choose_period`; 0 if the run may pause after any round.
       shapes: `None` until the round is traced. They decide nothing that traced code reads.
     """
     shapes = shapes or RoundShapes()
@@ -197,8 +204,7 @@ def make_plan(hardware: Hardware, memory: int, period: int = 0, shapes: RoundSha
     is_long = shapes.operations > _LONG_PROGRAM
     seconds = max(shapes.flops / hardware.flops, shapes.state_bytes / hardware.bandwidth)
     # A slow round hides the wait for the host, and a block of such rounds would delay an interruption.
-    longest = 1 if is_long or seconds > _SLOW_ROUND else hardware.block
-    divisors = [length for length in range(longest, (longest - 1) // 2, -1) if period and period % length == 0]
+    block = 1 if is_long or seconds > _SLOW_ROUND else period or hardware.block
     loop = dict(options.loop)
     if is_long:
         loop |= options.long_loop
@@ -209,8 +215,8 @@ def make_plan(hardware: Hardware, memory: int, period: int = 0, shapes: RoundSha
     return ExecutionPlan(
         hardware,
         memory,
-        block=max(divisors, default=longest),
-        period=1 if longest == 1 else max(divisors, default=0),
+        block=block,
+        period=1 if block == 1 else period,
         loop_options=_defer_to_user(loop),
         evaluation_options=_defer_to_user({} if is_long else options.evaluation),
         once_options=_defer_to_user(options.once),

@@ -2,7 +2,7 @@
 
 import copy
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
@@ -42,6 +42,7 @@ from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Info, Problem
 
 ProgramName = Literal["init", "begin", "advance", "measure"]
+_VARIANTS, _VARIANT_BYTES = 3, 2**20
 _EXPANDED_ON_HOST = 2**26  # bytes of a state that the host builds faster than XLA compiles a program for it
 
 
@@ -161,6 +162,7 @@ class Simulation:
         compiles_values = compiles_values or self.mesh.is_multi_process
         is_faulty = isinstance(problem.network, Faulty)
         self._make = _AlgorithmMaker(algorithm, hyperparameters, self.mesh, compiles_values, is_faulty)
+        self._variants: tuple[Simulation, ...] = ()
         self.plan = current_plan(self.mesh)
         self._is_in_sweep = is_sharing() and self.mesh.size == 1
         self._always_averages = self._is_in_sweep and not inspects
@@ -276,9 +278,8 @@ class Simulation:
             key = jax.random.fold_in(key, 1)  # `init` uses the key 0
 
             def run_round(course: Course) -> Course:
-                state, totals = step(
-                    key, rules.constrain(course.state), course.totals, problem, hyperparameters, timing
-                )
+                state = rules.constrain(course.state)
+                state, totals = step(key, state, course.totals, problem, hyperparameters, timing)
                 state = rules.constrain(state)
                 if loops == (1,):  # no round follows the one in which the run diverges
                     return Course(state.round, state, totals, state.round)
@@ -550,6 +551,19 @@ def drop_data(simulation: Simulation) -> Simulation:
     vars(clone).pop("_zeros", None)
     clone._unplaced = ()
     return clone
+
+
+def keep_variants(simulation: Simulation, earlier: Sequence[Simulation]) -> None:
+    """Let a simulation hold the programs of a few `earlier` ones, for other shapes, if their constants are small."""
+    variants = [x for x in earlier if x.traced is not simulation.traced and count_constant_bytes(x) <= _VARIANT_BYTES]
+    simulation._variants = tuple(map(drop_data, variants[:_VARIANTS]))
+    for variant in simulation._variants:
+        variant._variants = ()
+
+
+def list_variants(simulation: Simulation) -> list[Simulation]:
+    """Return a simulation, followed by those that `keep_variants` has attached to it."""
+    return [simulation, *simulation._variants]
 
 
 def has_data(simulation: Simulation) -> bool:

@@ -133,18 +133,16 @@ def recorded_strategies(settings: Record) -> dict[str, Any] | None:
     if not (settings.resume and settings.output_dir):
         return None
     config = saved_config(Path(settings.output_dir).expanduser())
-    if not config["flags"]["autotune"] or not _has_equal_hardware(config):
+    if not config["flags"]["autotune"] or any(config[name] != value for name, value in describe_backend().items()):
         return None
     return {name: value for name, value in list_derived(config).items() if name in STRATEGIES}
 
 
-def _has_equal_hardware(record: Mapping[str, Any]) -> bool:
-    return all(record[name] == value for name, value in describe_backend().items())
-
-
 def find_stored_plan(record: Mapping[str, Any]) -> ExecutionPlan | None:
-    """Return the execution plan in a run's `config.json` or checkpoint, if it was made for equal hardware."""
-    return restore_plan(record["plan"]) if "plan" in record and _has_equal_hardware(record) else None
+    """Return the execution plan in a run's `config.json` or checkpoint, if it was made for this kind of accelerator."""
+    if "plan" not in record or {*record["accelerators"]} != {*describe_backend()["accelerators"]}:
+        return None
+    return restore_plan(record["plan"])
 
 
 @contextlib.contextmanager

@@ -103,13 +103,16 @@ def test_the_loop_is_a_cuda_graph_only_on_request():
 
 
 @pytest.mark.parametrize(
-    ("period", "loops"), [(100, (10,)), (25, (5,)), (7, (7,)), (97, (10, 1)), (3, (10, 1)), (0, (10, 1))]
+    ("rounds", "eval_every", "loops"),
+    [(300, 100, (10,)), (50, 25, (5,)), (20, 4, (4,)), (6, 100, (1,)), (100, 3, (1,)), (0, 5, (1,)), (99, 97, (10, 1))],
 )
-def test_a_gpus_block_divides_the_intervals_between_evaluations_if_it_can(period, loops):
-    assert make_plan(ROWS["gpu"], CARD, period).choose_loops(2 * period) == loops
+def test_a_gpus_block_divides_the_intervals_between_evaluations_if_it_can(rounds, eval_every, loops):
+    period = PLANS["gpu"].choose_period(rounds, eval_every)
+    assert make_plan(ROWS["gpu"], CARD, period).choose_loops(rounds) == loops
     for slow in RoundShapes(operations=10**4), RoundShapes(flops=1e12), RoundShapes(state_bytes=10**10):
-        assert make_plan(ROWS["gpu"], CARD, period, slow).choose_loops(period) == (1,)
-    assert make_plan(ROWS["cpu"], 0, period) == PLANS["cpu"]  # so that any two intervals share a program
+        assert make_plan(ROWS["gpu"], CARD, period, slow).choose_loops(rounds) == (1,)
+    # On a CPU, any two intervals share a program.
+    assert make_plan(ROWS["cpu"], 0, PLANS["cpu"].choose_period(rounds, eval_every)) == PLANS["cpu"]
 
 
 def test_a_users_flags_for_xla_override_the_plan(monkeypatch):

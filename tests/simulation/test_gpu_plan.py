@@ -57,7 +57,7 @@ def test_a_gpus_plan_gives_the_results_of_a_cpus(monkeypatch, case):
 
 def test_one_program_with_a_fixed_block_runs_any_number_of_rounds(monkeypatch):
     use_hardware(monkeypatch, "gpu")
-    simulation = build(**base_settings("dsgd")).simulation
+    simulation = build(**base_settings("dsgd", rounds=47, eval_every=13)).simulation
     function, arguments = simulation._describe_call("advance")
     program = open_program(function._jitted.trace(*arguments))
     assert 10 in [equation.params.get("length") for equation in walk_equations(program)]
@@ -107,7 +107,7 @@ def test_a_sweep_with_a_gpus_plan_is_one_batch_with_the_results_of_single_runs(m
 
 
 def test_a_resumed_run_follows_its_stored_plan_whatever_is_free_then(monkeypatch, tmp_path):
-    settings = base_settings("dsgd", output_dir=tmp_path, verbose=False, checkpoint_every=4)
+    settings = base_settings("dsgd", output_dir=tmp_path, verbose=False, rounds=10, eval_every=10, checkpoint_every=10)
     use_hardware(monkeypatch, "gpu", memory=2**17)
     ddjax.train(**settings)
     stored = json.loads((tmp_path / "config.json").read_text("utf-8"))["plan"]
@@ -118,11 +118,11 @@ def test_a_resumed_run_follows_its_stored_plan_whatever_is_free_then(monkeypatch
         def on_start(self, run):
             plans.append(run.experiment.simulation.plan)
 
-    use_hardware(monkeypatch, "gpu", memory=2**30, block=4)
-    ddjax.train(**settings | {"rounds": 8}, resume=True, callbacks=[Observer()])
-    monkeypatch.setattr("ddjax.storage.resuming.describe_backend", lambda: {"backend": "another"})
-    ddjax.train(**settings | {"rounds": 12}, resume=True, callbacks=[Observer()])
-    assert [(plan.memory, plan.block) for plan in plans] == [(2**17, 10), (2**30, 4)]
+    use_hardware(monkeypatch, "gpu", memory=2**30, block=5)
+    ddjax.train(**settings | {"rounds": 20}, resume=True, callbacks=[Observer()])
+    monkeypatch.setattr("ddjax.storage.resuming.describe_backend", lambda: {"accelerators": ["another"]})
+    ddjax.train(**settings | {"rounds": 30}, resume=True, callbacks=[Observer()])
+    assert [(plan.memory, plan.block) for plan in plans] == [(2**17, 10), (2**30, 5)]
 
 
 @pytest.mark.parametrize("algorithm", ["distillation", "dsgd", "fedavg"])

@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import functools
-import math
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
@@ -69,7 +68,7 @@ from ddjax.settings.settings import Settings
 from ddjax.settings.usage import is_timed
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
-from ddjax.simulation.simulation import open_core
+from ddjax.simulation.simulation import keep_variants, list_variants, open_core
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Mixer, Problem
 
@@ -424,22 +423,30 @@ class _Assembler(NamedTuple):
         plan = _plan_pauses(settings)
         context = self.mesh, plan, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
         make = Blueprint(settings, self.shapes, self.facts["outputs"], self.groups, self.black, context)
-        source = like and open_core(like).source
-        earlier = source if isinstance(source, Blueprint) and not settings.autotune else None
+        candidates = list_variants(like) if like and not settings.autotune else []
+        earlier = [(x, source) for x in candidates if isinstance(source := open_core(x).source, Blueprint)]
         runs_users_code = _runs_users_code(settings)
+        unpadded = problem
         if is_sharing() and not (
             settings.autotune
             or self.groups[0].customization.has_full_batches
             or any(enabled_measurements(settings))
             or runs_users_code
         ):
-            problem, make = pad_for_seeds(problem, make, earlier, settings, values)
-        if like and earlier and earlier.serves(make) and like.fits(problem) and like.takes(values):
-            return earlier, like.with_problem(problem, values, speeds)
-        simulate = EagerSimulation if settings.debug else Simulation
-        # This raises errors for a wrong combination of settings before any file is written.
-        with follow_plan(plan):
-            return make, simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
+            problem, make = pad_for_seeds(problem, make, [source for _, source in earlier], settings, values)
+        for candidate, source in earlier:
+            if source.serves(make) and candidate.fits(problem) and candidate.takes(values):
+                make = source
+                simulation = candidate.with_problem(problem, values, speeds)
+                break
+        else:
+            simulate = EagerSimulation if settings.debug else Simulation
+            # This raises errors for a wrong combination of settings before any file is written.
+            with follow_plan(plan):
+                simulation = simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
+        if problem is not unpadded:  # the next seed may need the padded sizes of an earlier one
+            keep_variants(simulation, candidates)
+        return make, simulation
 
     def examine(self, experiment: Experiment) -> None:
         """Record the digests of frozen parameters, and run the checks that need the assembled experiment."""
@@ -485,7 +492,8 @@ def _plan_pauses(settings: Record) -> ExecutionPlan:
     if settings.cuda_graph:
         return add_cuda_graph(plan)
     is_regular = not (settings.autotune or isinstance(settings, ObjectiveSettings))
-    return make_plan(plan.hardware, plan.memory, math.gcd(settings.eval_every, settings.rounds) if is_regular else 0)
+    period = plan.choose_period(settings.rounds, settings.eval_every) if is_regular else 0
+    return make_plan(plan.hardware, plan.memory, period)
 
 
 def _record_pretrained_models(settings: Record, facts: data.Metadata) -> None:

@@ -4,7 +4,7 @@ Padding changes no result. It is used only if a trace of the algorithm shows tha
 """
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -31,20 +31,20 @@ _OTHER_WIDTH = 4099
 
 
 def pad_for_seeds(
-    problem: Problem, blueprint: Blueprint, earlier: Blueprint | None, settings: Record, values: Hyperparameters
+    problem: Problem, blueprint: Blueprint, earlier: Sequence[Blueprint], settings: Record, values: Hyperparameters
 ) -> tuple[Problem, Blueprint]:
     """Return a problem whose shapes seldom depend on the seed, and the blueprint for it.
 
     Args:
       problem: the problem of a run, on the host.
       blueprint: the source of its algorithm.
-      earlier: the source of an earlier run's programs; if it serves this run, its traces are not repeated.
+      earlier: the sources of earlier runs' programs; if one serves this run, its traces are not repeated.
       settings: the settings of the run.
       values: its hyperparameters.
     """
 
     def holds(condition: Callable[[Problem, Algorithm], bool], source: Blueprint) -> bool:
-        source = earlier if earlier and earlier.serves(source) else source
+        source = next((candidate for candidate in earlier if candidate.serves(source)), source)
         return compute_once((condition, source), lambda: condition(problem, _build(problem, source, values)))
 
     counts = np.asarray(problem.private_counts)

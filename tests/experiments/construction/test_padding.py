@@ -1,5 +1,6 @@
 """Seeds share a program through padding, which must change no result."""
 
+import itertools
 import signal
 
 import numpy as np
@@ -77,6 +78,18 @@ def test_seeds_share_a_program_if_that_changes_no_number(algorithm, changes, see
     assert (second.simulation.traced is first.traced) == is_shared
     if is_shared:
         assert list_rows(second).equals(list_rows(build(**settings, seed=seeds[1])))
+
+
+@pytest.mark.slow
+def test_seeds_that_alternate_between_two_padded_sizes_compile_each_once():
+    settings = base_settings("fedavg", **EPOCHS, devices=8)
+    simulations = []
+    with share_results(Memo(1e9)):
+        for seed in range(10):
+            simulations.append(build(**settings, seed=seed, like=simulations[-1] if simulations else None).simulation)
+    kinds = [(x.problem.private_indices.shape, x.algorithm.extras["population"].sequential) for x in simulations]
+    changes = sum(first != second for first, second in itertools.pairwise(kinds))
+    assert len({id(simulation.traced) for simulation in simulations}) == len({*kinds}) < changes
 
 
 _PAIRS = [(algorithm, kind) for algorithm in distinct_algorithms() for kind in ("epochs", "graph")]
