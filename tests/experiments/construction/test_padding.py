@@ -85,7 +85,7 @@ def test_seeds_that_alternate_between_two_padded_sizes_compile_each_once():
     settings = base_settings("fedavg", **EPOCHS, devices=8)
     simulations = []
     with share_results(Memo(1e9)):
-        for seed in range(10):
+        for seed in range(16):
             simulations.append(build(**settings, seed=seed, like=simulations[-1] if simulations else None).simulation)
     kinds = [(x.problem.private_indices.shape, x.algorithm.extras["population"].sequential) for x in simulations]
     changes = sum(first != second for first, second in itertools.pairwise(kinds))
