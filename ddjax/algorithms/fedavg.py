@@ -17,7 +17,9 @@ from ddjax.algorithms.variants import Clients, Hooks, Uploads, Variant, Weights,
 from ddjax.algorithms.weaknesses import warn_of_one_step
 from ddjax.backend.eager import infer_shapes
 from ddjax.backend.exchange import put_rows, take_rows
-from ddjax.backend.sharding import replicate_stacked
+from ddjax.backend.plan import current_plan
+from ddjax.backend.purposes import is_tracing_for
+from ddjax.backend.sharding import replicate_stacked, spans_shards
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.draws import RoundKeys, count_from_fraction
@@ -30,6 +32,8 @@ from ddjax.mixing.server import hear_updates, split_receiver
 from ddjax.models import by_name, from_names
 from ddjax.stacked import fill_missing, replicate_tree, select_devices, stacked_bytes, weighted_sum
 from ddjax.types import Algorithm, Device, Info, Problem, PyTree, Traffic, working_dtype
+
+_MANY_CLIENTS, _LONG_ROW = 32, 2048  # from which a loop averages the clients' arrays faster than a multiplication
 
 
 class State(NamedTuple):
@@ -497,8 +501,22 @@ def average_clients(
     If the server reaches none of these devices, return `former`, the previous parameters.
     """
     counts = client_weights(client_ids, problem, reached, equal_weights)
-    average = jax.tree.map(partial(weighted_sum, counts / counts.sum()), params)
+    average = jax.tree.map(partial(_sum_clients, counts / counts.sum()), params)
     return average if reached is None else jax.tree.map(partial(jnp.where, counts.any()), average, former)
+
+
+def _sum_clients(weights: jax.Array, leaf: jax.Array) -> jax.Array:
+    """Compute `weighted_sum` for one array `[m, …]`, with the same order of additions.
+
+    On a CPU, XLA visits all clients for a few coordinates at a time. A loop over many large rows stays in cache, and
+    was 3 to 20 times as fast.
+    """
+    is_large = len(leaf) >= _MANY_CLIENTS and leaf.size >= len(leaf) * _LONG_ROW
+    is_plain = leaf.dtype == weights.dtype and not spans_shards() and not is_tracing_for("differentiation")
+    if not (is_large and is_plain and current_plan().hardware.is_cache_bound):
+        return weighted_sum(weights, leaf)
+    leaf = jnp.asarray(leaf)
+    return jax.lax.fori_loop(0, len(leaf), lambda n, total: total + weights[n] * leaf[n], jnp.zeros_like(leaf[0]))
 
 
 def client_round_info(

@@ -2,6 +2,7 @@
 
 import dataclasses
 from functools import partial
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -25,6 +26,7 @@ from testlib.server_loops import PROXIMAL, STEPS, drawn_rounds
 from testlib.small import BATCH, CLASSES, DEVICES, DIMENSIONS, RATE, close, jit, make_learners, rounds, small_problem
 
 import ddjax
+from ddjax.algorithms.fedavg import average_clients
 from ddjax.backend.placement import as_flat_examples
 from ddjax.errors import InputError
 from ddjax.learning import draw_without_replacement, round_keys, with_sharpness_awareness
@@ -204,3 +206,17 @@ def test_fedadagrad_adds_tau_to_the_root():
         step, state = optimizer.update(jnp.full(1, gradient), state)
         squares += gradient**2
         assert step[0] == pytest.approx(-0.1 * gradient / (squares**0.5 + 1e-3), rel=1e-5)
+
+
+def test_many_large_models_are_averaged_as_in_numpy():
+    rng = np.random.default_rng(0)
+    models = {
+        "large": rng.normal(size=(40, 32, 64)).astype(np.float32),
+        "small": rng.normal(size=(40, 3)).astype(np.float32),
+    }
+    counts = rng.integers(1, 9, 40)
+    problem = SimpleNamespace(private_counts=jnp.asarray(counts), selected=None)
+    average = jax.jit(lambda models: average_clients(models, None, slice(None), problem, None))
+    assert "while" in average.lower(models).as_text()
+    for name, leaf in average(models).items():
+        np.testing.assert_allclose(leaf, np.average(models[name], 0, counts), atol=1e-6)
