@@ -77,3 +77,9 @@ def test_unsigned_integers_get_the_notes_of_the_same_floats(values, mark, shape)
     notes = sentinel_notes("x", values.astype(np.uint8), "")
     assert notes == sentinel_notes("x", values.astype(float), "")
     assert bool(notes) == (np.ptp(values) > 200)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("values", [[0, 0, 1, 6e307], [-1.7e308, -1.7e308, 1e308, 1.7e308]])
+def test_numbers_near_the_largest_float_are_compared_without_a_warning(values):
+    assert sentinel_notes("x", np.array(values), "") == []

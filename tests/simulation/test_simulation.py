@@ -356,7 +356,7 @@ def test_a_compiled_simulation_takes_other_problems_and_hyperparameters(problem,
 def test_memory_is_counted_from_shapes(simulation):
     least, peak = memory.estimate_run_memory(simulation)
     state = simulation.init(KEY)
-    held = (simulation.problem, state, simulation.zeros())
+    held = (simulation.problem, state, [simulation.zeros()] * 3)  # zeros, and the totals before and after a call
     assert least == sum(leaf.nbytes for leaf in jax.tree.leaves(held))
     # At its peak a round holds at least the soft decisions it mixes and their mixture.
     assert peak > least + 2 * 6 * 5 * CLASSES * 4

@@ -86,6 +86,7 @@ def describe_sentinels(place: str, sentinels: list[Sentinel], shape: tuple[int, 
         )
 
 
+@np.errstate(over="ignore")  # an infinite distance compares as it should
 def find_sentinels(values: Any) -> list[Sentinel]:
     """Find the sentinels among finite numbers `[M, …]`, which may be streamed.
 
