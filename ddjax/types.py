@@ -145,7 +145,7 @@ class Learner(NamedTuple):
     `reference` `[b, …]` and `targets` `[b, K]` are reference examples and their distillation targets; both are `None`
     if the device learns only from its private data. The mask `known` `[b]` is passed only if the device lacks some of
     the reference examples, which are then left out of the loss. If `protected` is true, a minibatch is a
-    `learning.dp_sgd.Sample`.
+    `learning.dp_sgd.Sample`, which gives one noisy gradient and hides its examples.
 
     Attributes:
       init: `(key) → Device`.
@@ -353,12 +353,15 @@ class Info(NamedTuple):
       distillation_loss: `[N]` divergence from the distillation targets, summed in the same way.
       steps: `[N]` number of optimizer steps.
       messages: numbers of messages sent.
+      operations: how much each operation of a protocol or a rule has done, for `simulation.Timing`. An entry is the
+        `Traffic` of a message, or `[N]` the number of steps or the share of the examples that a device has processed.
     """
 
     loss: jax.Array
     distillation_loss: jax.Array
     steps: jax.Array
     messages: Traffic
+    operations: tuple[Any, ...] = ()
 
 
 class DevicesState(NamedTuple):

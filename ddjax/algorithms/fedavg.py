@@ -27,6 +27,7 @@ from ddjax.learning.freezing import with_frozen_parameters
 from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.private_losses import compute_private_losses
 from ddjax.learning.pure_model import optimizer_steps
+from ddjax.learning.sealing import LOSSES, Sealed, hide_examples
 from ddjax.mixing import Compressor
 from ddjax.mixing.server import hear_updates, split_receiver
 from ddjax.models import by_name, from_names
@@ -288,7 +289,8 @@ class _Rounds:
         params, size = self.group.learner.init(key).params, self.population.size
         residuals = init_residuals(self.options.compressor, self._without_frozen(params), size)
         optimizer = self._restart_server(params).optimizer if self.options.server_optimizer else ()
-        additional = Hooks(self.variant).init(key, params, problem, size)
+        visible = hide_examples(problem) if self._is_private else problem
+        additional = Hooks(self.variant).init(key, params, visible, size)
         return State(jnp.zeros((), jnp.int32), params, residuals, optimizer, *additional)
 
     def round(self, key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
@@ -330,7 +332,8 @@ class _Rounds:
         clients = Clients(devices.params, memory, counts[ids], counts.mean(), shares)
         clients.ids = jnp.arange(self.population.size)[ids]
         clients.shared = hooks.call("share", state.params, state.server)
-        clients.compute_losses = lambda params: compute_private_losses(self.group, params, problem, ids)
+        visible = hide_examples(problem) if self._is_private else problem
+        clients.compute_losses = lambda params: compute_private_losses(self.group, params, visible, ids)
         options = hooks.local(clients)
         if "start" in options:
             devices = jax.vmap(learner.restart)(options.pop("start"))
@@ -364,7 +367,9 @@ class _Rounds:
         if reached is not None:
             received, individual = (select_devices(reached[ids], x, starts) for x in (received, individual))
         clients, phase = answers.clients, answers.phase
-        losses = phase.loss / jnp.maximum(phase.steps, 1)
+        losses: Any = phase.loss / jnp.maximum(phase.steps, 1)
+        if problem.protection is not None:
+            losses = Sealed(losses, LOSSES)
         about = {"ids": clients.ids, "examples": clients.examples, "steps": phase.steps, "reports": answers.reports}
         about |= {"answered": clients.weights > 0, "weights": clients.weights, "rule": rule, "individual": individual}
         uploads = Uploads(model, received, state.server, losses, **about)

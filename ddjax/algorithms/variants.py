@@ -90,8 +90,9 @@ class Uploads:
     @property
     def losses(self) -> jax.Array:
         """`[m]` each client's mean loss over its local steps. If a hook reads this, each upload grows by one number."""
+        losses = jnp.asarray(self._losses)  # which DP-SGD refuses
         self._reads_losses = True
-        return self._losses
+        return losses
 
 
 @dataclasses.dataclass(frozen=True)

@@ -17,6 +17,10 @@ from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.calls import read_signature
+from ddjax.changes.column_writers import (
+    WatchedCallback,
+    identify_callbacks,
+)
 from ddjax.errors import InputError, TrainingInterrupted, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
 from ddjax.experiments.runner import Callback, MetricsLogger
@@ -116,7 +120,11 @@ def train(
     keywords: dict[str, Any] = dict(settings)
     if not isinstance(callbacks, list | tuple) or not all(map(_is_callback, callbacks)):
         raise InputError(f"callbacks takes a list of functions or of ddjax.Callback instances, got {callbacks!r}")
-    observers = [item if isinstance(item, Callback) else MetricsLogger(item) for item in callbacks]
+    codes = identify_callbacks(callbacks)
+    observers: list[Callback] = [
+        WatchedCallback(item, codes[position]) if isinstance(item, Callback) else MetricsLogger(item)
+        for position, item in enumerate(callbacks)
+    ]
     caller = Caller(_say if verbose else lambda text: None, _warn, lambda: bool(signals.pending_signal()))
     caller = caller._replace(programs=_LAST_PROGRAMS, is_verbose=verbose)
     with errors_in_keywords(keywords):
@@ -253,6 +261,7 @@ def sweep(
         if callbacks and request.values["scheduler"]:
             raise InputError("workers of a scheduler cannot call callbacks; use shard or tensorboard instead")
         options: Any = {"is_temporary": not given_folder, "make_callbacks": make_callbacks if callbacks else None}
+        options["callback_code"] = [*make_callbacks.codes.values()]
         with open_sweep(request, _Reporter(verbose), **options) as (request, context):
             folder = Path(request.values["output_dir"]).expanduser()
             is_permanent = given_folder and not context.mirror.url

@@ -4,6 +4,10 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from ddjax.changes.column_writers import (
+    WatchedCallback,
+    identify_callbacks,
+)
 from ddjax.errors import InputError
 from ddjax.experiments.runner import Callback, MetricsLogger, RunState
 from ddjax.sweeps.plan import SweepRun
@@ -59,18 +63,20 @@ class SweepCallbacks:
             raise InputError(f"callbacks takes a list of {kinds}, got {callbacks!r}")
         self._callbacks = callbacks
         self._lock = threading.RLock()
+        self.codes = identify_callbacks(callbacks)
 
     def __call__(self, run: SweepRun) -> list[Callback]:
         """Return the callbacks of a run."""
 
-        def adapt(item: Any) -> Callback:
-            if isinstance(item, Callback):
-                return _Serialized(item, self._lock, closes=False)
-            callback = item() if isinstance(item, type) else _SettingsLogger(item, run)
-            return _Serialized(callback, self._lock, closes=True)
+        def adapt(position: int, item: Any) -> Callback:
+            if position not in self.codes:
+                return _Serialized(_SettingsLogger(item, run), self._lock, closes=True)
+            is_class = isinstance(item, type)
+            callback = WatchedCallback(item() if is_class else item, self.codes[position])
+            return _Serialized(callback, self._lock, closes=is_class)
 
         with self._lock:
-            return [*map(adapt, self._callbacks)]
+            return [adapt(position, item) for position, item in enumerate(self._callbacks)]
 
     def close(self) -> None:
         """Close the instances, which all runs have shared."""

@@ -115,6 +115,12 @@ def find_users_frames(error: BaseException) -> list[tuple[FrameType, int]]:
     return [(frame, line) for frame, line in frames if is_users_file(frame.f_code.co_filename)]
 
 
+def locate_caller() -> str:
+    """Return the innermost line of a user's code on the call stack; empty if there is none."""
+    places = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(None))
+    return next((quote_line(path, line) for path, line in places if is_users_file(path)), "")
+
+
 def quote_line(path: str, line: int) -> str:
     """Format a source line for an error message, with its file name, line number and code."""
     code = linecache.getline(path, line).strip()

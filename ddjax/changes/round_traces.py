@@ -18,7 +18,9 @@ from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.experiments.construction import factory
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.inputs import DeviceGroup
+from ddjax.experiments.construction.timing import describe_work
 from ddjax.hashing.fingerprints import Fingerprint, fingerprint_function, hash_text
+from ddjax.learning.sealing import seal_problem
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.networks import Faulty
 from ddjax.registry import Registry, bound_objects
@@ -87,10 +89,13 @@ class RoundTracer(NamedTuple):
         return self._trace(self._run, self.values)
 
     def _trace(self, run: Callable, *arguments: Any) -> Fingerprint:
-        """Trace a round, and add the sizes of its messages; a hook that runs on the host is in no trace."""
+        """Trace a round, and add what else decides its costs; a hook that runs on the host is in no trace."""
         algorithm = self._build(self.values)
-        sizes = (algorithm.list_messages or algorithm.message_bytes)(self.shapes)
-        fingerprint = fingerprint_function(run, abstract_key(), self.shapes, *arguments, note=sizes)
+        costs: list[Any] = [(algorithm.list_messages or algorithm.message_bytes)(self.shapes)]
+        costs.append("reference_at_server" in self.settings.entry.traits)
+        if self.settings.clock:
+            costs.append(describe_work(self.settings, algorithm, self.shapes))
+        fingerprint = fingerprint_function(run, abstract_key(), self.shapes, *arguments, note=costs)
         return fingerprint._replace(is_complete=fingerprint.is_complete and "start" not in algorithm.extras)
 
     def _build(self, values: factory.Hyperparameters) -> Algorithm:
@@ -102,5 +107,6 @@ class RoundTracer(NamedTuple):
         algorithm = self._build(values)
         if isinstance(problem.network, Faulty):
             algorithm = with_faults(algorithm)
+        problem = seal_problem(problem, key)
         state, info = algorithm.round(key, algorithm.init(key, problem), problem)
         return state, info, algorithm.predict(state, problem.x_test[:1])

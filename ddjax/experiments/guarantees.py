@@ -10,6 +10,13 @@ from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.file_names import CONFIG, DATA_DIGESTS
 from ddjax.learning.accountant import other_epsilons
 
+_UNPROTECTED = (
+    "the size of each local dataset",
+    "the format of the data",
+    "the reference set and the test set",
+    f"all other files, such as results, checkpoints and {DATA_DIGESTS}",
+)
+
 
 def spent_epsilons(experiment: Experiment) -> list[float]:
     """Return the `ε` that each device has spent at the end of the run; empty without DP-SGD."""
@@ -38,7 +45,7 @@ def describe_privacy(experiment: Experiment) -> dict[str, Any]:
         "clipping_norm": settings.clipping_norm,
         "simulated": experiment.secret is None,
         "covered": ["messages", "the folder models", CONFIG],
-        "not_covered": list_unprotected(experiment),
+        "not_covered": [*_UNPROTECTED],
     }
 
 
@@ -58,18 +65,9 @@ def describe_client_privacy(experiment: Experiment) -> dict[str, Any]:
         "clipping_norm": settings.update_clipping_norm,
         "simulated": experiment.secret is None,
         "covered": ["the server's models", "the folder models", CONFIG],
-        "not_covered": ["what the server itself sees", "who is drawn", *list_unprotected(experiment)],
+        "not_covered": ["what the server itself sees", "who is drawn", *_UNPROTECTED],
     }
 
 
 def _rounded_range(values: np.ndarray) -> list[float]:
     return [float(f"{value:.4g}") for value in (values.min(), values.max())]
-
-
-def list_unprotected(experiment: Experiment) -> list[str]:
-    """List what the privacy guarantee does not cover."""
-    entry = experiment.settings.entry
-    public = ["the size of each local dataset", "the format of the data", "the reference set and the test set"]
-    if not (entry.build.__module__.startswith("ddjax.") or "protocol" in entry.traits):
-        public.append(f"what {entry.name} reads from private examples outside its local steps")
-    return [*public, f"all other files, such as results, checkpoints and {DATA_DIGESTS}"]

@@ -9,15 +9,20 @@ import jax.numpy as jnp
 from flax import nnx
 
 from ddjax.learning.freezing import has_frozen_parameters
+from ddjax.learning.micro_batches import sum_micro_batches
+from ddjax.learning.sealing import refuse
 from ddjax.models import Dense
 from ddjax.stacked import flatten_stacked, weighted_sum
 from ddjax.types import Protection, PyTree
 
 
-class Sample(NamedTuple):
+class Sample:
     """Poisson sample of ONE device for one step: each example is drawn independently, so the size varies.
 
-    Attributes:
+    A learner can get nothing from it but one noisy gradient.
+
+    Args:
+      key: key of the noise.
       part: function `(start []) → (x [S, …], y [S, …], weight [S])` that returns a fixed number `S` of the drawn
         examples, beginning at position `start`. If fewer remain, the slice is padded with rows of weight 0.
       drawn: `[]` number of examples drawn.
@@ -26,10 +31,46 @@ class Sample(NamedTuple):
       protection: parameters of DP-SGD on the device; the arrays have the shape `[]`.
     """
 
-    part: Callable[[jax.Array], tuple[jax.Array, jax.Array, jax.Array]]
-    drawn: jax.Array
-    size: jax.Array
-    protection: Protection
+    def __init__(self, key: jax.Array, part: Callable, drawn: jax.Array, size: jax.Array, protection: Protection):
+        self._key = key
+        self._part = part
+        self._drawn = drawn
+        self._size = size
+        self._protection = protection
+        self._is_used = False
+
+    def differentiate(self, loss: Callable, model: Clipped, params: PyTree, micro_batch: int) -> tuple[Any, PyTree]:
+        """Compute the mean loss, and the DP-SGD gradient: the mean of the clipped gradients, plus noise.
+
+        Args:
+          loss: `(outputs [B, K], y [B, …]) → [B]`.
+          model: the model.
+          params: parameters of the device.
+          micro_batch: number of examples in one pass; 0 for all.
+
+        Raises:
+          InputError: the sample has already given a gradient.
+        """
+        if self._is_used:
+            refuse("a minibatch gives only one gradient, because a second one would have the same noise")
+        self._is_used = True
+        add_up = _make_clipped_gradient_sum(loss, model, self._protection.clipping_norm)
+
+        def add(carry: tuple[jax.Array, PyTree]) -> tuple[jax.Array, PyTree]:
+            start, total = carry
+            x, y, weight = self._part(start)
+            (loss, _), gradient = sum_micro_batches(add_up, micro_batch, params, x, y, weight)
+            return start + len(weight), jax.tree.map(jnp.add, total, (loss, gradient))
+
+        zeros = jnp.zeros(()), jax.tree.map(jnp.zeros_like, params)
+        _, (total_loss, total) = jax.lax.while_loop(lambda carry: carry[0] < self._drawn, add, (jnp.int32(0), zeros))
+        leaves, structure = jax.tree.flatten(total)
+        noise_std = self._protection.noise_multiplier * self._protection.clipping_norm
+        noisy = [
+            (leaf + noise_std * jax.random.normal(leaf_key, leaf.shape, leaf.dtype)) / self._size
+            for leaf, leaf_key in zip(leaves, jax.random.split(self._key, len(leaves)), strict=True)
+        ]
+        return total_loss / self._size, jax.tree.unflatten(structure, noisy)
 
 
 class Clipped(NamedTuple):
@@ -52,8 +93,8 @@ def make_poisson_sampler(
     size: jax.Array,
     batch_size: int,
     protection: Protection,
-) -> Callable[[jax.Array], tuple[jax.Array, Sample]]:
-    """Make the function that maps a step index to the step's random key and Poisson sample, for ONE device and round.
+) -> Callable[[jax.Array], Sample]:
+    """Make the function that maps a step index to the step's Poisson sample, for ONE device and round.
 
     `x` and `y` hold the private examples of all devices, and `protection` contains this device's parameters of DP-SGD.
     The other arguments are as in `draws.make_minibatch_sampler`.
@@ -62,8 +103,8 @@ def make_poisson_sampler(
     batch = batch_size or n_max
     width = min(n_max, batch + math.ceil(3 * math.sqrt(batch)))  # one part is usually enough
 
-    def sample(number: jax.Array) -> tuple[jax.Array, Sample]:
-        sample_key, step_key = jax.random.split(jax.random.fold_in(key, number))
+    def sample(number: jax.Array) -> Sample:
+        sample_key, noise_key = jax.random.split(jax.random.fold_in(key, number))
         mask = (jax.random.uniform(sample_key, (n_max,)) < protection.rate) & (jnp.arange(n_max) < size)
         counts = jnp.cumsum(mask)
 
@@ -72,49 +113,13 @@ def make_poisson_sampler(
             rows = indices[jnp.minimum(jnp.searchsorted(counts, numbers, side="right"), size - 1)]
             return x[rows], y[rows], (numbers < counts[-1]).astype(float)
 
-        return step_key, Sample(part, counts[-1], protection.rate * size, protection)
+        return Sample(noise_key, part, counts[-1], protection.rate * size, protection)
 
     return sample
 
 
-def noisy_gradient(
-    key: jax.Array, add_up: Callable[..., tuple[tuple[jax.Array, Any], PyTree]], params: PyTree, sample: Sample
-) -> tuple[jax.Array, PyTree]:
-    """Compute the mean loss on a sample, and the DP-SGD gradient: the mean of the clipped gradients, plus noise.
-
-    Args:
-      key: key of the noise.
-      add_up: `(params, x, y, weight) → ((loss, None), gradient)`, which sums the losses and the clipped gradients over
-        one slice of the sample.
-      params: parameters of the device.
-      sample: the examples drawn for this step.
-    """
-
-    def add(carry: tuple[jax.Array, PyTree]) -> tuple[jax.Array, PyTree]:
-        start, total = carry
-        x, y, weight = sample.part(start)
-        (loss, _), gradient = add_up(params, x, y, weight)
-        return start + len(weight), jax.tree.map(jnp.add, total, (loss, gradient))
-
-    zeros = jnp.zeros(()), jax.tree.map(jnp.zeros_like, params)
-    _, (loss, total) = jax.lax.while_loop(lambda carry: carry[0] < sample.drawn, add, (jnp.int32(0), zeros))
-    leaves, structure = jax.tree.flatten(total)
-    noise_std = sample.protection.noise_multiplier * sample.protection.clipping_norm
-    noisy = [
-        (leaf + noise_std * jax.random.normal(leaf_key, leaf.shape, leaf.dtype)) / sample.size
-        for leaf, leaf_key in zip(leaves, jax.random.split(key, len(leaves)), strict=True)
-    ]
-    return loss / sample.size, jax.tree.unflatten(structure, noisy)
-
-
-def make_clipped_gradient_sum(loss: Callable, model: Clipped, clipping_norm: jax.Array) -> Callable:
-    """Make the function that sums clipped per-example gradients; `noisy_gradient` takes it as `add_up`.
-
-    Args:
-      loss: `(outputs [B, K], y [B, …]) → [B]`.
-      model: the model.
-      clipping_norm: `[]` norm to which the gradient of each example is clipped.
-    """
+def _make_clipped_gradient_sum(loss: Callable, model: Clipped, clipping_norm: jax.Array) -> Callable:
+    """Make the function `(params, x, y, weight) → ((loss, None), gradient)`, which sums over weighted examples."""
 
     def losses(params: PyTree, x: jax.Array, y: jax.Array, squares: jax.Array | None = None) -> jax.Array:
         return loss(model.outputs(params, x, squares), y)

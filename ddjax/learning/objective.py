@@ -14,9 +14,8 @@ import jax.numpy as jnp
 from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.learning.batch_axes import crop_outputs
-from ddjax.learning.dp_sgd import make_clipped_gradient_sum, noisy_gradient
 from ddjax.learning.features import call_with_features
-from ddjax.learning.micro_batches import accumulate_gradients, sum_micro_batches
+from ddjax.learning.micro_batches import accumulate_gradients
 from ddjax.learning.own_loss import NEEDS_EXAMPLE_LOSSES
 from ddjax.learning.polyak import limit_weight
 from ddjax.learning.pure_model import PureModel
@@ -154,10 +153,9 @@ class DeviceObjective:
     ) -> tuple[PyTree, PyTree, StepInfo]:
         """Return the gradient of the private loss plus `term`, the new running statistics, and the step's metrics."""
         if self.protected:
-            norm = batch.protection.clipping_norm
-            clipped_sum = make_clipped_gradient_sum(self.compute_example_losses, self.model.definition, norm)
-            add_up = partial(sum_micro_batches, clipped_sum, self.micro_batch)
-            loss, gradients = noisy_gradient(key, add_up, params, batch)
+            loss, gradients = batch.differentiate(
+                self.compute_example_losses, self.model.definition, params, self.micro_batch
+            )
             return gradients, {}, StepInfo(loss, jnp.zeros_like(loss), None)
         x, y, share = self._weigh_examples(batch)
         private = self._make_private_loss(batch, distills, key, term)

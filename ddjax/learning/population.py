@@ -28,6 +28,7 @@ from ddjax.learning.group import Group
 from ddjax.learning.optimizers import find_states, set_schedule_count
 from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.private_steps import mark_private_steps
+from ddjax.learning.sealing import add_probe, derive_noise_key, unseal_problem
 from ddjax.learning.tasks import check_targets, infer_task
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import fill_missing
@@ -114,6 +115,7 @@ class _SharedInputs(NamedTuple):
     x: Any
     y: Any
     reference: jax.Array | None
+    noise_key: jax.Array | None  # of DP-SGD; neither a learner nor a user's function gets it
 
 
 class _DeviceInputs(NamedTuple):
@@ -345,6 +347,11 @@ class Population:
         the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
         random keys from these numbers instead of from `ids`.
         """
+        given = problem
+        noise_key = None
+        if group.learner.protected:
+            noise_key = derive_noise_key(problem, key)
+            problem = unseal_problem(problem)
         network = problem.network
         if correct or active is not None:
             check_no_training_rates(network)
@@ -385,12 +392,13 @@ class Population:
             parts = trainer.draw_minibatches(group, key, parts)
         else:  # a selected device may be computed on another shard than the one that holds its examples
             parts, x, y = trainer.draw_and_gather_examples(group, key, parts, x, y)
-        shared = _SharedInputs(key, common_round, x, y, reference)
+        shared = _SharedInputs(key, common_round, x, y, reference, noise_key)
         group = group._replace(chunk=find_training_chunk(self, group))
         trained, phase = group.map(trainer.train, shared, stacked, parts)
         if group.learner.protected:
             rows = ids if isinstance(ids, slice) and ids.step is None else slice(None)
             mark_private_steps(key, phase.loss, trainer.most_steps, range(self.size)[rows])
+            phase = phase._replace(loss=add_probe(given, phase.loss))
         return trained, phase
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
@@ -544,9 +552,11 @@ class _DeviceTrainer(NamedTuple):
     def _make_batch_loader(self, shared: _SharedInputs, part: _DeviceInputs) -> Callable[[jax.Array], tuple]:
         """Make the function that maps the number of a step to its key and its private minibatch."""
         x, y = shared.x, shared.y
-        if self.learner.protected:
-            key = jax.random.fold_in(shared.key, part.number)
-            return make_poisson_sampler(key, x, y, part.indices, part.size, self.population.batch_size, part.protection)
+        if shared.noise_key is not None:
+            key, noise_key = (jax.random.fold_in(key, part.number) for key in (shared.key, shared.noise_key))
+            sizes = part.size, self.population.batch_size
+            sample = make_poisson_sampler(noise_key, x, y, part.indices, *sizes, part.protection)
+            return lambda number: (jax.random.fold_in(key, number), sample(number))
         frequencies: tuple = ()
         if self.learner.adjusts:
             labels = y[self._list_rows(part.indices)] if part.labels is None else part.labels
@@ -580,8 +590,6 @@ class _DeviceTrainer(NamedTuple):
         corrected = self._correct_gradient(key, gradient, device.params, part.correction)
 
         def gradient_at(params: PyTree) -> PyTree:
-            if learner.protected:
-                raise InputError("the privacy guarantee epsilon does not cover a second gradient on one minibatch")
             checkpoint_name(info.loss, FURTHER_GRADIENT)
             return learner.gradient(key, params, batch, *public, **options)[0]
 

@@ -10,6 +10,7 @@ from ddjax.backend.placement import gather_device_examples
 from ddjax.errors import InputError
 from ddjax.learning.group import Group
 from ddjax.learning.own_loss import NEEDS_EXAMPLE_LOSSES
+from ddjax.learning.sealing import LOSSES, refuse
 from ddjax.learning.tasks import OWN_TASK
 from ddjax.types import Problem, PyTree
 
@@ -24,7 +25,7 @@ def compute_private_losses(group: Group, params: PyTree, problem: Problem, ids: 
     """
     learner = group.learner
     if learner.protected:
-        raise InputError("the privacy guarantee epsilon does not cover the losses that this algorithm computes")
+        refuse(LOSSES)
     if OWN_TASK.metric in dict(learner.joint_scores):
         raise InputError(NEEDS_EXAMPLE_LOSSES)
     losses = learner.example_losses or (lambda params, x, y: learner.task.loss(learner.outputs(params, x), y))

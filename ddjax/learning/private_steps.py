@@ -1,4 +1,4 @@
-"""The number of DP-SGD steps that an algorithm takes, which is read from its traced program."""
+"""What the traced program of an algorithm says about its DP-SGD steps: their number, and the use of their losses."""
 
 import collections
 import re
@@ -9,7 +9,7 @@ import jax
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
-from ddjax.backend.unstable import Jaxpr, JaxprEqn, count_scan_constants, is_literal, list_inner_programs
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, count_scan_constants, dce_jaxpr, is_literal, list_inner_programs
 from ddjax.errors import InputError
 
 _STEPS = re.compile(r"(\d+) private steps of the devices (\d+):(\d+)")
@@ -22,6 +22,13 @@ def mark_private_steps(key: jax.Array, losses: jax.Array, steps: int, devices: r
     """Record in the trace that some of the `devices` have taken `steps` steps with `key`, and have `losses` `[M]`."""
     checkpoint_name(key, f"{steps} private steps of the devices {devices.start}:{devices.stop}")
     checkpoint_name(losses, _LOSSES)
+
+
+def check_losses_unused(program: Jaxpr) -> None:
+    """Raise `InputError` if the results of a program depend on its last input, the `probe` of `seal_problem`."""
+    _, is_used = dce_jaxpr(program, [True] * len(program.outvars))
+    if is_used[-1]:
+        raise InputError(f"{_UNCOVERED} it uses training losses, which have no noise; pass them only to `Info`")
 
 
 class _Value(NamedTuple):

@@ -3,6 +3,7 @@
 import contextlib
 import traceback
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import jax
@@ -11,6 +12,7 @@ import jax.numpy as jnp
 from ddjax.backend.eager import infer_shapes, mute_debugging
 from ddjax.backend.mistakes import explain_mistakes, find_users_frames, quote_line
 from ddjax.errors import InputError
+from ddjax.simulation.loop import call_init, call_round, make_round_keys
 from ddjax.simulation.simulation import Simulation
 from ddjax.simulation.totals import Totals
 from ddjax.types import Problem
@@ -35,8 +37,10 @@ class EagerSimulation(Simulation):
             return super()._trace(state)
         algorithm = self.algorithm
         key = jax.random.key(0)
-        _, info = infer_shapes(algorithm.round, key, algorithm.init(key, self.problem), self.problem)
-        stand_in = jax.jit(lambda key, state, problem, values: (state, jax.tree.map(jnp.zeros_like, info)))
+        _, info = infer_shapes(
+            partial(call_round, algorithm), key, call_init(algorithm, key, self.problem), self.problem, key
+        )
+        stand_in = jax.jit(lambda key, state, *inputs: (state, jax.tree.map(jnp.zeros_like, info)))
         with jax.disable_jit(False):
             return stand_in.trace(key, state, self.problem, self.hyperparameters)
 
@@ -46,18 +50,19 @@ class EagerSimulation(Simulation):
 
         def init(key: jax.Array, problem: Problem, hyperparameters: Any) -> Any:
             with _eagerly():
-                return algorithm.init(jax.random.fold_in(key, 0), problem)
+                return call_init(algorithm, key, problem)
 
         def advance(
             key: jax.Array, state: Any, totals: Totals, problem: Problem, _: Any, until: Any, timing: Any, loops: Any
         ):
             while state.round < until and not totals.failed.any():
-                arguments = jax.random.fold_in(jax.random.fold_in(key, 1), state.round), state, problem
+                round_key, noise_key = make_round_keys(jax.random.fold_in(key, 1), state.round, problem)
+                arguments = algorithm, round_key, state, problem, noise_key
                 with _eagerly():
-                    state, info = algorithm.round(*arguments)
+                    state, info = call_round(*arguments)
                     if any(jnp.isnan(leaf).any() for leaf in jax.tree.leaves((state, info)) if leaf.dtype.kind == "f"):
-                        raise InputError(f"round {state.round}: {_find_first_nan(algorithm.round, arguments)}")
-                totals = totals.after(info, timing and timing.with_jitter(arguments[0]), self.message_bytes)
+                        raise InputError(f"round {state.round}: {_find_first_nan(arguments)}")
+                totals = totals.after(info, timing and timing.with_jitter(round_key), self.message_bytes)
             return state, totals
 
         self._core = self._core._replace(init=None)
@@ -70,12 +75,12 @@ def _eagerly() -> Iterator[None]:
         yield
 
 
-def _find_first_nan(round: Any, arguments: tuple) -> str:
+def _find_first_nan(arguments: tuple) -> str:
     """Repeat a round, and say where it first computes a NaN, or where a user's code first computes an infinity."""
     for infinities in (True, False):
         try:
             with jax.debug_nans(True), jax.debug_infs(infinities), mute_debugging():
-                round(*arguments)
+                call_round(*arguments)
         except FloatingPointError as error:
             frames = find_users_frames(error)
             operation = str(error).partition("\n")[0].rpartition(" in ")[2]

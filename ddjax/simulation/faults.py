@@ -135,8 +135,10 @@ def _mask_absent(present: jax.Array, info: Info) -> Info:
     def mask(tree: PyTree) -> PyTree:
         return jax.tree.map(lambda leaf: jnp.where(present, leaf, 0), tree)
 
-    messages = info.messages._replace(up=mask(info.messages.up), down=mask(info.messages.down))
-    return Info(mask(info.loss), mask(info.distillation_loss), mask(info.steps), messages)
+    def mask_part(part: Any) -> Any:
+        return part._replace(up=mask(part.up), down=mask(part.down)) if isinstance(part, Traffic) else mask(part)
+
+    return jax.tree.map(mask_part, info, is_leaf=lambda part: isinstance(part, Traffic))
 
 
 def _split_lost_messages(messages: Traffic, by_link: jax.Array, by_device: jax.Array) -> Traffic:

@@ -14,9 +14,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.learning.sealing import seal_problem
 from ddjax.simulation.timing import Timing
 from ddjax.simulation.totals import Totals
-from ddjax.types import Info, Problem, Traffic
+from ddjax.types import Algorithm, Info, Problem, Traffic
+
+_NOISE_STREAM = 2**32 - 1  # the number of no round
 
 
 class Course(NamedTuple):
@@ -41,15 +44,36 @@ class Course(NamedTuple):
         return Course(self.round + 1, state, totals, end)
 
 
+def call_init(algorithm: Algorithm, key: jax.Array, problem: Problem) -> Any:
+    """Return the first state of the run with this `key`, whose rounds descend from `fold_in(key, 1)`."""
+    return algorithm.init(jax.random.fold_in(key, 0), seal_problem(problem, _make_noise_key(key, 0, problem)))
+
+
+def call_round(algorithm: Algorithm, key: jax.Array, state: Any, problem: Problem, noise_key: Any) -> tuple[Any, Info]:
+    """Run a round with the results of `make_round_keys`."""
+    return algorithm.round(key, state, seal_problem(problem, noise_key))
+
+
+def make_round_keys(key: jax.Array, round: Any, problem: Problem) -> tuple[jax.Array, jax.Array | None]:
+    """Return the algorithm's key in a round, and the key of DP-SGD, if any; neither follows from the other.
+
+    The keys follow from the round's number, so results do not depend on where a run is interrupted.
+    """
+    return jax.random.fold_in(key, round), _make_noise_key(key, round, problem)
+
+
+def _make_noise_key(key: jax.Array, round: Any, problem: Problem) -> jax.Array | None:
+    return None if problem.protection is None else jax.random.fold_in(jax.random.fold_in(key, _NOISE_STREAM), round)
+
+
 def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) -> Callable[..., tuple[Any, Totals]]:
-    """Make the body of every loop over rounds, from the function `round(key, state, problem, hyperparameters)`."""
+    """Make the body of every loop over rounds, from `round(key, state, problem, hyperparameters, noise_key)`."""
 
     def step(
         key: jax.Array, state: Any, totals: Totals, problem: Problem, values: Any, timing: Timing | None
     ) -> tuple[Any, Totals]:
-        # The key follows from the round's number, so results do not depend on where a run is interrupted.
-        key = jax.random.fold_in(key, state.round)
-        state, info = round(key, state, problem, values)
+        key, noise_key = make_round_keys(key, state.round, problem)
+        state, info = round(key, state, problem, values, noise_key)
         if timing:
             timing = timing.with_jitter(key)
         return state, totals.after(info, timing, message_bytes)

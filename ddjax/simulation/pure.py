@@ -12,10 +12,10 @@ from ddjax.backend.purposes import tracing_for
 from ddjax.learning import infer_task
 from ddjax.simulation.accounting import find_count_limit
 from ddjax.simulation.divergence import init_divergence_monitor, sample_private_rows
-from ddjax.simulation.loop import make_step
+from ddjax.simulation.loop import call_init, call_round, make_step
 from ddjax.simulation.metrics import Measures, evaluate_algorithm
 from ddjax.simulation.totals import Totals
-from ddjax.types import Algorithm, Problem, Traffic
+from ddjax.types import Algorithm, Info, Problem, Traffic
 
 
 @tracing_for("differentiation")
@@ -28,7 +28,10 @@ def compute_run_metrics(
     """
     metric = infer_task(problem.y).metric
 
-    run_round = make_step(lambda key, state, problem, values: algorithm.round(key, state, problem), sizes)
+    def round(key: jax.Array, state: Any, problem: Problem, values: None, noise_key: Any) -> tuple[Any, Info]:
+        return call_round(algorithm, key, state, problem, noise_key)
+
+    run_round = make_step(round, sizes)
 
     @jax.checkpoint  # a gradient then keeps only the state of each round
     def step(carry: tuple[Any, Totals], number: jax.Array) -> tuple[tuple[Any, Totals], None]:
@@ -44,7 +47,7 @@ def compute_run_metrics(
         carry, _ = jax.lax.scan(step, (carry[0], carry[1]._replace(info=zeros.info, carried=zeros.carried)), numbers)
         return carry, evaluate(*carry)
 
-    state = algorithm.init(jax.random.fold_in(key, 0), problem)
+    state = call_init(algorithm, key, problem)
     sample = sample_private_rows(problem.private_counts, problem.private_indices)
     carry = state, zeros._replace(watch=init_divergence_monitor(algorithm, state, problem, sample))
     parts = [jax.tree.map(jnp.atleast_1d, evaluate(*carry))]

@@ -27,12 +27,13 @@ from ddjax.backend.unstable import (
 )
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import DivergedError
+from ddjax.learning.sealing import seal_problem
 from ddjax.networks import Faulty
 from ddjax.simulation.accounting import check_message_kinds
 from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor
 from ddjax.simulation.evaluation import EvaluationInputs, evaluate_models, expand_results, prepare_evaluation
 from ddjax.simulation.faults import with_faults
-from ddjax.simulation.loop import Course, make_step, repeat_rounds, replace_round
+from ddjax.simulation.loop import Course, call_init, call_round, make_step, repeat_rounds, replace_round
 from ddjax.simulation.metrics import Measures
 from ddjax.simulation.programs import Program
 from ddjax.simulation.set_scores import add_set_scores
@@ -99,9 +100,9 @@ class _AlgorithmMaker:
                 self.built = algorithm
         return with_faults(algorithm) if self.is_faulty else algorithm
 
-    def round(self, key: jax.Array, state: Any, problem: Problem, values: Any) -> tuple[Any, Info]:
+    def round(self, key: jax.Array, state: Any, problem: Problem, values: Any, noise_key: Any) -> tuple[Any, Info]:
         """Run one round with the hyperparameters `values`."""
-        return self(values).round(key, state, problem)
+        return call_round(self(values), key, state, problem, noise_key)
 
 
 def _reuse_trace(traced: jax.stages.Traced) -> Callable:
@@ -169,10 +170,11 @@ class Simulation:
         with explain_mistakes(), follow_plan(self.plan):
             algorithm = self._current = self._make(hyperparameters)
             algorithm.check(problem)
-            self.message_bytes = algorithm.message_bytes(problem)
+            noise_key = None if problem.protection is None else jax.random.key(0)
+            self.message_bytes = algorithm.message_bytes(seal_problem(problem, noise_key))
             key = jax.random.key(0) if is_eager() else abstract_key()
             with jax.set_mesh(self.mesh):
-                state = infer_shapes(algorithm.init, key, problem)
+                state = infer_shapes(partial(call_init, algorithm), key, problem)
             self._groups = group_sizes(state, problem)
             self.problem = place_problem(problem, self.mesh, self._groups)
             # The runs of a sweep share arrays, which `with_problem` recognizes here and does not place again.
@@ -189,14 +191,10 @@ class Simulation:
         """Return whether the computation of a training round reads the reference set."""
         state, problem = jax.tree.map(lambda leaf: False, (self.shapes.state, self.problem))
         reference = jax.tree.map(lambda leaf: True, problem.reference)
-        numbers = jax.tree.map(lambda leaf: False, self.hyperparameters)
-        marks = [
-            False,
-            *jax.tree.leaves((state, problem._replace(reference=reference), numbers)),
-        ]  # the first is the key
+        marks = [False, *jax.tree.leaves((state, problem._replace(reference=reference)))]  # the first is the key
         program = open_program(self.traced)
         read = {id(variable) for equation in program.eqns for variable in equation.invars}
-        return any(mark and id(variable) in read for mark, variable in zip(marks, program.invars, strict=True))
+        return any(mark and id(variable) in read for mark, variable in zip(marks, program.invars, strict=False))
 
     @property
     def algorithm(self) -> Algorithm:
@@ -208,7 +206,7 @@ class Simulation:
 
         def start_and_predict(key: jax.Array, problem: Problem, values: Any) -> jax.Array:
             algorithm = self._make(values)
-            return algorithm.predict(algorithm.init(key, problem), problem.x_test[:1])
+            return algorithm.predict(call_init(algorithm, key, problem), problem.x_test[:1])
 
         try:
             traced = self._trace(state)
@@ -238,8 +236,9 @@ class Simulation:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
         round = jax.jit(partial(self._make.round))  # a new function, for which JAX has no earlier trace
         key = abstract_key()
+        noise_key = None if self.problem.protection is None else key
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh), follow_plan(self.plan):
-            return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters)
+            return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters, noise_key)
 
     def _describe_round(self, traced: jax.stages.Traced) -> RoundShapes:
         program = open_program(traced)
@@ -264,7 +263,7 @@ class Simulation:
         round = _reuse_trace(traced) if unstable.jaxpr_as_fun.find() else make.round
 
         def init(key, problem, hyperparameters):
-            return rules.constrain(make(hyperparameters).init(jax.random.fold_in(key, 0), problem))
+            return rules.constrain(call_init(make(hyperparameters), key, problem))
 
         def measure(state, problem, hyperparameters, inputs):
             return evaluate_models(make(hyperparameters), rules.constrain(state), problem, inputs, always_averages)
@@ -401,7 +400,7 @@ class Simulation:
         with jax.set_mesh(self.mesh):
             state = self._init(place_key(key, self.mesh), self.problem, self.hyperparameters)
         if start := self.algorithm.extras.get("start"):
-            state = start(state, self.problem)
+            state = start(state, seal_problem(self.problem, None))
         return self._place(state, self.layout)
 
     def measure(self, state: Any) -> Measures:

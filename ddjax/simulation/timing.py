@@ -1,6 +1,8 @@
 """Simulated time and energy of the devices, under several hardware profiles at once."""
 
 import dataclasses
+import itertools
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -72,8 +74,9 @@ class Timing:
         its optimizer steps; `None` if this takes no time.
       order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
         stages are `peer` (between devices), `up` (to the server) and `down` (from the server).
-      shares: for an `order` that repeats stages, what each takes: pairs of a kind of message and the share of it that
-        the stage sends, or the empty kind with the stage's share of its computing. `None` if each takes everything.
+      parts: for each stage of the `order`, the numbers of the entries of `Info.operations` that it consists of. A stage
+        without any takes the attribute of its name, or all messages of its direction.
+      work: for each entry of `Info.operations`, the seconds `[N, P]` of one unit of it; `None` for a message.
       jitter: `[N, P]` random variation of the computing time; `None` for no variation. In each round, the computing
         time is multiplied by a log-normal factor with mean 1. `jitter` is the standard deviation of the factor's
         logarithm.
@@ -91,9 +94,8 @@ class Timing:
     digest: Any = None
     order: tuple[str, ...] = dataclasses.field(default=LOCAL_STEPS_FIRST, metadata={"static": True})
     jitter: Any = None
-    shares: tuple[tuple[tuple[str, float], ...], ...] | None = dataclasses.field(
-        default=None, metadata={"static": True}
-    )
+    parts: tuple[tuple[int, ...], ...] = dataclasses.field(default=(), metadata={"static": True})
+    work: tuple[Any, ...] = ()
 
     def with_jitter(self, key: jax.Array) -> Timing:
         """Return the `Timing` of one round, with the random variation of the computing times drawn from `key`."""
@@ -101,8 +103,12 @@ class Timing:
             return self
         noise = jax.random.normal(jax.random.fold_in(key, _JITTER_STREAM), (len(self.step), 1))
         factor = jnp.exp(self.jitter * noise - self.jitter**2 / 2)
-        digest = None if self.digest is None else self.digest * factor
-        return dataclasses.replace(self, step=self.step * factor, phase=self.phase * factor, digest=digest)
+        computing = {name: getattr(self, name) for name in ("step", "phase", "digest", "work")}
+        return dataclasses.replace(self, **jax.tree.map(lambda seconds: seconds * factor, computing))
+
+    def select_work(self, operations: Sequence[Any]) -> tuple[Any, ...]:
+        """Return the entries of `Info.operations` that take computing time, with `None` in the other places."""
+        return tuple(None if seconds is None else x for x, seconds in zip(operations, self.work, strict=False))
 
     def time_job(self, device: jax.Array, steps: jax.Array, noise: jax.Array, received: Any, sent: Any) -> jax.Array:
         """Return the seconds `[…, 3]` that devices need for the three stages of a job: download, training and upload.
@@ -135,9 +141,12 @@ class Timing:
         current, earlier = _count_digests(info.messages, steps > 0, 1)
         computing = {"steps": steps * self.step, "phase": (steps > 0) * self.phase, "digest": current * digest}
         times = times + fetched * self.receive + (fetched > 0) * self.latency + earlier * digest
-        for place, stage in enumerate(self.order):
-            shares = dict(self.shares[place]) if self.shares else {}
-            messages = _select_shares(info.messages, shares) if shares else info.messages
+        for stage, parts in itertools.zip_longest(self.order, self.parts):
+            messages = info.messages
+            if parts and stage in computing:
+                computing[stage] = sum(info.operations[part][:, None] * self.work[part] for part in parts)
+            elif parts:
+                messages = _add_messages([info.operations[part] for part in parts])
             if stage == "peer":
                 times = self._peer(times, messages, message_bytes)
             elif stage == "up":  # the server waits for the last device
@@ -148,7 +157,7 @@ class Timing:
                 down = traffic(messages, "down")
                 times = times + down * self.receive + (down > 0) * self.latency / 2
             else:
-                times = times + shares.get("", 1) * computing[stage]
+                times = times + computing[stage]
         return jnp.where((steps == 0).any(), times.max(0), times)
 
     def _peer(self, times: jax.Array, messages: Traffic, message_bytes: Traffic) -> jax.Array:
@@ -217,19 +226,21 @@ class Timing:
         """
         if last is None:
             costs = self.download(reference_bytes)
-            seconds, joules = (dict(zip(self.names, values.tolist(), strict=True)) for values in costs)
-            return evaluation._replace(seconds=seconds, joules=joules)
+            times, energies = (dict(zip(self.names, values.tolist(), strict=True)) for values in costs)
+            return evaluation._replace(seconds=times, joules=energies)
         host = jax.tree.map(np.asarray, self)
         sent, received = (
             np.subtract(getattr(evaluation.bytes, direction), getattr(last.bytes, direction)).astype(float)[:, None]
             for direction in ("sent", "received")
         )
         info, trained = jax.tree.map(np.asarray, (totals.info, totals.trained))
-        computing = info.steps[:, None] * host.step + trained[:, None] * host.phase
+        seconds = {"steps": info.steps[:, None] * host.step, "phase": trained[:, None] * host.phase}
         if host.digest is not None:
-            computing += (
-                sum(_count_digests(info.messages, trained[:, None], evaluation.round - last.round)) * host.digest
-            )
+            digests = _count_digests(info.messages, trained[:, None], evaluation.round - last.round)
+            seconds["digest"] = sum(digests) * host.digest
+        itemized = {stage for stage, parts in zip(self.order, self.parts, strict=False) if parts}
+        computing = sum(x for stage, x in seconds.items() if stage not in itemized)
+        computing += sum(jax.tree.leaves(jax.tree.map(lambda units, x: units[:, None] * x, info.operations, host.work)))
         joules = host.compute_watts * computing + host.radio_watts * (sent * host.send + received * host.receive)
         added = {"seconds": np.asarray(totals.times).max(0), "joules": joules.mean(0)}
         return evaluation._replace(
@@ -240,10 +251,13 @@ class Timing:
         )
 
 
-def _select_shares(messages: Traffic, shares: dict[str, float]) -> Traffic:
-    """Return the numbers of the messages that one stage sends, whether they arrive or not."""
-    shares = shares | {LOST + kind: share for kind, share in shares.items()}
-    return Traffic(*({kind: shares[kind] * n for kind, n in kinds.items() if kind in shares} for kinds in messages))
+def _add_messages(parts: Sequence[Any]) -> Traffic:
+    """Add up the `Traffic` of several operations."""
+    total = Traffic({}, {}, {})
+    for part in parts:
+        for sums, kinds in zip(total, part, strict=True):
+            sums.update({kind: sums.get(kind, 0) + counts for kind, counts in kinds.items()})
+    return total
 
 
 def _count_digests(messages: Traffic, trained: Any, rounds: int) -> tuple[Any, Any]:

@@ -22,6 +22,11 @@ def _add_with_error(large: jax.Array, small: jax.Array) -> tuple[jax.Array, jax.
     return total, small - (total - large)
 
 
+def _keep_timed_work(info: Info, timing: Timing | None) -> Info:
+    """Drop the operations whose sums no energy needs."""
+    return info._replace(operations=timing.select_work(info.operations) if timing else ())
+
+
 class Totals(NamedTuple):
     """Statistics that are accumulated over the rounds since the last evaluation.
 
@@ -51,7 +56,7 @@ class Totals(NamedTuple):
         """Return the totals after adding one more round, whose metrics are `info`."""
         watch = self.watch.follow(info)
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
-        totals = Totals(jax.tree.map(jnp.add, self.info, info), watch, failed)
+        totals = Totals(jax.tree.map(jnp.add, self.info, _keep_timed_work(info, timing)), watch, failed)
         if self.carried is not None:
             messages, carried = add_counts(self.info.messages, self.carried, info.messages)
             totals = totals._replace(info=totals.info._replace(messages=messages), carried=carried)
@@ -119,6 +124,7 @@ class Snapshot(NamedTuple):
 
 def infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
     """Return the shapes of the `Totals` of a run, given the shapes of a round's `info`."""
+    info = _keep_timed_work(info, timing)
     failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
     wide = jax.tree.map(lambda x: x.update(dtype=x.dtype if x.dtype.itemsize >= 4 else jnp.int32), info.messages)
     carried = jax.tree.map(lambda x: x.update(dtype=jnp.int32), wide)

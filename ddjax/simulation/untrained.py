@@ -10,6 +10,7 @@ from jax import export
 
 from ddjax.backend import unstable
 from ddjax.errors import InputError
+from ddjax.learning.sealing import unseal_problem
 from ddjax.simulation.simulation import Simulation
 from ddjax.types import Algorithm, Info, Problem
 
@@ -32,7 +33,10 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     traced, shapes = simulation.traced, simulation.shapes.state
     _, info = traced.out_info
     leaves, structure = jax.tree.flatten(shapes)
-    counts, counts_structure = jax.tree.flatten((info.steps, info.messages))  # the last outputs of a round
+    counts, counts_structure = jax.tree.flatten(
+        (info.steps, info.messages, info.operations if simulation.timing else ())
+    )
+    first = len(leaves) + 2  # in the outputs of a round, the counts follow the state and the two losses
     train = unstable.jaxpr_as_fun(traced.jaxpr)
     inputs = jax.tree.leaves(traced.in_avals)
 
@@ -44,7 +48,7 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
 
         def count(*values: jax.Array) -> tuple[list[jax.Array], list[jax.Array]]:
             results = train(*values)
-            return list(itertools.compress(results, needed)), results[-len(counts) :]
+            return list(itertools.compress(results, needed)), results[first : first + len(counts)]
 
         program = export.export(jax.jit(count))(*inputs)  # drops what the results do not depend on
         return program, [number in program.module_kept_var_idx for number in range(1, len(leaves) + 1)]
@@ -71,11 +75,11 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
             next(present) if need else jnp.zeros(leaf.shape, leaf.dtype)
             for need, leaf in zip(needed, leaves, strict=True)
         ]
-        data = jax.tree.leaves((problem, simulation.hyperparameters))
+        noise_key = None if problem.protection is None else key  # which no count reads
+        data = jax.tree.leaves((unseal_problem(problem), simulation.hyperparameters, noise_key))
         values, counted = program.call(key, *state_leaves, *data)
-        steps, messages = jax.tree.unflatten(counts_structure, counted)
         zeros = jnp.zeros(info.loss.shape, info.loss.dtype)
-        return jax.tree.unflatten(rest, values), Info(zeros, zeros, steps, messages)
+        return jax.tree.unflatten(rest, values), Info(zeros, zeros, *jax.tree.unflatten(counts_structure, counted))
 
     def predict(_: Any, x: jax.Array) -> jax.Array:
         decisions = jax.eval_shape(algorithm.predict, shapes, x)

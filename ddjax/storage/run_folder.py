@@ -15,12 +15,17 @@ import jax
 
 from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
+from ddjax.changes.column_writers import (
+    CALLBACKS,
+    check_callbacks,
+)
 from ddjax.changes.trace_changes import TRACES, TraceRecord
 from ddjax.data.patterns import is_pattern, split_pattern
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.file_names import CONFIG
 from ddjax.registry import partition_spec
+from ddjax.settings.objects import Code
 from ddjax.settings.record import Record
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot
 from ddjax.simulation.checkpoint import HostCheckpoints, UnreadableError, list_steps
@@ -87,6 +92,7 @@ class RunFolder:
         self._writes = jax.process_index() == 0
         self._lock: FolderLock | None = None
         self._has_rows = False  # whether this process has opened the tables, so that they must exist
+        self._config: dict[str, Any] = {}  # as `create` has written it
         self._has_lost_checkpoint = False
         self._is_repeated = False  # whether the folder held this run as finished, with the same number of rounds
         self.path = Path(broadcast_from_first_process(self._acquire))
@@ -183,6 +189,17 @@ class RunFolder:
             return ""
 
         broadcast_from_first_process(check)
+
+    def check_callbacks(self, codes: Sequence[Code]) -> None:
+        """Refuse to resume a run if a callback that has written one of its columns has changed."""
+
+        def check() -> str:
+            for warning in check_callbacks(codes, [saved_config(self.path)], "since the run began"):
+                warn_user(warning)
+            return ""
+
+        if self._settings.resume and codes:
+            broadcast_from_first_process(check)
 
     def check_corrections(self) -> None:
         """Refuse to resume a run whose results so far have an error that was corrected since."""
@@ -323,6 +340,9 @@ class RunFolder:
         if not self._writes:
             return
         config = records.build_config(experiment)
+        if self._settings.resume and (callbacks := saved_config(self.path).get(CALLBACKS)):
+            config[CALLBACKS] = callbacks
+        self._config = config
         self.check_lock()
         config["flags"]["output_dir"] = self._mirror.url or self._settings.output_dir
         try:
@@ -366,6 +386,13 @@ class RunFolder:
             self._last_row_start = _append_rows(self._metrics, [row])
             _append_rows(self._devices, devices)
             self._has_rows = True
+
+    def add_callbacks(self, records: Mapping[str, Any]) -> None:
+        """Add the records of `changes.column_writers` to `config.json`, unless it has them."""
+        if self._writes and not records.items() <= (stored := self._config.get(CALLBACKS, {})).items():
+            self._config[CALLBACKS] = {**stored, **records}
+            self.check_lock()
+            write_atomically(self.path / CONFIG, json.dumps(self._config, indent=2) + "\n")
 
     def amend(self, row: dict) -> None:
         """Replace the row that `add` has just appended to `metrics.csv`."""

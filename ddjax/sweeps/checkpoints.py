@@ -17,6 +17,9 @@ from ddjax.backend.accelerators import describe_backend
 from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.plan import store_plan
 from ddjax.backend.retries import TransientError, is_transient
+from ddjax.changes.column_writers import (
+    record_callbacks,
+)
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.experiment import Experiment
@@ -157,7 +160,11 @@ class BatchCheckpoints:
             records[name] = record = {"number": number, "inputs": _identify_inputs(experiment)}
             record["identities"] = record_identities(experiment.settings.values())  # which `Store` compares
             record["strategies"] = {name: getattr(experiment.settings, name) for name in STRATEGIES}
-            record |= {"plan": store_plan(experiment.simulation.plan), **describe_backend()}
+            record |= {
+                "plan": store_plan(experiment.simulation.plan),
+                **describe_backend(),
+                **record_callbacks(run.state),
+            }
             if name in outcomes:
                 record["outcome"] = outcomes[name]
             elif run.checkpoint:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 
 from ddjax.experiments.runner import Callback
+from ddjax.settings.objects import Code
 from ddjax.settings.request import GivenSettings
 from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.sweeps import plan
@@ -28,6 +29,7 @@ class Context(NamedTuple):
       mirror: mirror of the sweep's folder.
       is_temporary: whether the folder is deleted after the sweep, so that checkpoints would be useless.
       make_callbacks: function that returns the user's callbacks for a run.
+      callback_code: the code of those callbacks that can write columns.
       plans: folder → its plan, for those that were read before the runs were planned.
     """
 
@@ -36,6 +38,7 @@ class Context(NamedTuple):
     mirror: Mirror = Mirror()
     is_temporary: bool = False
     make_callbacks: Callable[[SweepRun], Sequence[Callback]] | None = None
+    callback_code: Sequence[Code] = ()
     plans: Mapping[Path, StoredPlan] = {}
 
     def place_shard(self, *folders: Path) -> Context:

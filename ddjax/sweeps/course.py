@@ -415,7 +415,7 @@ def execute(
             check_prng_options(read_plan(path).content, pool.call(read_prng_options))  # on which fingerprints depend
             if todo:
                 store.check_corrections(functools.partial(pool.call, is_read_differently))
-            store.check_code(pool.trace)
+            store.check_code(pool.trace, context.callback_code if todo else ())
         with waiting_for("comparing the data with those of the stored runs"):
             _check_stored_data(store, pool, context.mirror.locate(path))
         with waiting_for("loading the data and checking each program"):

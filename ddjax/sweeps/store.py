@@ -34,6 +34,9 @@ import pandas as pd
 from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
+from ddjax.changes.column_writers import (
+    check_callbacks,
+)
 from ddjax.changes.stored_code import StoredCode, StoredWork
 from ddjax.changes.trace_changes import TraceRecord, trace_or_warn
 from ddjax.data.digests import digest_path
@@ -41,6 +44,7 @@ from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.settings.grids import ANNOTATIONS
+from ddjax.settings.objects import Code
 from ddjax.settings.record import Origin, Record
 from ddjax.storage import files, layout
 from ddjax.storage.configs import holds_sweep
@@ -282,7 +286,7 @@ class Store:
                     f"{start}: {corrections.explain_refusal(config, corrections.describe_misreading(config))}"
                 )
 
-    def check_code(self, trace: Callable[[SweepRun], TraceRecord]) -> None:
+    def check_code(self, trace: Callable[[SweepRun], TraceRecord], callbacks: Sequence[Code] = ()) -> None:
         """Raise `InputError` if a user's code has changed; `trace` returns its fingerprints in a run."""
         warn = functools.cache(self._warn)
 
@@ -290,7 +294,11 @@ class Store:
             return trace_or_warn(functools.partial(trace, run), warn)
 
         since = f"since runs of {self._mirror.locate(self.path)!r} were executed"
-        for warning in self._code.check(self.cells, self._read_work, since, try_trace):
+        warnings = self._code.check(self.cells, self._read_work, since, try_trace)
+        if callbacks:
+            work = self._read_work()
+            warnings += check_callbacks(callbacks, [*work.configs.values(), *work.checkpoints.values()], since)
+        for warning in warnings:
             self._warn(warning)
 
     def _read_work(self) -> StoredWork:

@@ -14,6 +14,9 @@ import numpy as np
 
 from ddjax.backend.keys import make_key
 from ddjax.backend.remote import as_url
+from ddjax.changes.column_writers import (
+    record_callbacks,
+)
 from ddjax.errors import DivergedError
 from ddjax.experiments import result_rows
 from ddjax.experiments.construction import capacity, execution
@@ -341,7 +344,7 @@ class _Training:
         last = state.evaluation
         compiling = state.progress.seconds_compile
         texts: dict[str, str | bytes] = {
-            CONFIG: json.dumps(records.build_full_config(experiment), indent=2) + "\n",
+            CONFIG: json.dumps(records.build_full_config(experiment) | record_callbacks(state), indent=2) + "\n",
             "metrics.csv": csv_text(align_columns(state.rows)),
             "devices.csv": csv_text(result_rows.device_rows(experiment, last)),
         }

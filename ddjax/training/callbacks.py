@@ -6,6 +6,10 @@ from typing import Any
 
 import jax
 
+from ddjax.changes.column_writers import (
+    CALLBACKS,
+    record_callbacks,
+)
 from ddjax.experiments import result_rows
 from ddjax.experiments.file_names import DATA_DIGESTS
 from ddjax.experiments.runner import Callback, RowWriter, RunState
@@ -42,7 +46,8 @@ class FolderWriter(RowWriter):
         self._folder.add(self._row, result_rows.device_rows(run.experiment, run.evaluation))
 
     def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
-        """Write the last row of `metrics.csv` again."""
+        """Write the last row of `metrics.csv` again, and record the callbacks that have written it."""
+        self._folder.add_callbacks(record_callbacks(run).get(CALLBACKS, {}))
         self._folder.amend({**self._row, **columns})
 
     def on_training_end(self, run: RunState) -> None:

@@ -20,6 +20,9 @@ from ddjax.backend.accelerators import runs_on_host
 from ddjax.backend.keys import make_key
 from ddjax.backend.memo import hand_over_results
 from ddjax.backend.processes import max_over_processes
+from ddjax.changes.column_writers import (
+    WatchedCallback,
+)
 from ddjax.changes.trace_changes import TraceRecord, trace_or_warn
 from ddjax.changes.traces import trace_users_code
 from ddjax.descriptions.overview import describe_experiment
@@ -236,6 +239,7 @@ def _train(
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
     if folder:
         folder.check_code(partial(trace_users_code, experiment))
+        folder.check_callbacks([item.code for item in callbacks if isinstance(item, WatchedCallback)])
     memory = capacity.check_and_describe_memory(experiment.simulation)
     if folder and any(score.is_numpy for _, score in experiment.customization.scores):
         # Only real outputs show a mistake in a NumPy metric, which must not leave a half-written folder.

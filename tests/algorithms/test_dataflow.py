@@ -1,5 +1,7 @@
 """Nothing travels without a message, no honest code is refused, and a message has one price."""
 
+import contextlib
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -211,3 +213,49 @@ def test_the_reference_set_takes_time_and_energy_unless_it_is_not_read(tmp_path)
     assert [*distilled.seconds.values(), *distilled.joules.values()] == pytest.approx([seconds + 0.02, 3 * seconds])
     assert [*averaged.seconds.values(), *averaged.joules.values()] == [0, 0]
     assert build_protocol(lambda state, net: None).simulation.reference_bytes == 0
+
+
+def draw_operation(rng):
+    """Return a random function `[N, P] → [N, P]`, which works along the devices, the coordinates, or both."""
+    axis = int(rng.integers(2))
+    length = (N, P)[axis]
+    order = rng.permutation(length) if rng.random() < 0.7 else rng.integers(0, length, length)
+    matrix = np.diag(1.0 + order) + (rng.random((length, length)) < 0.08)
+    mask = rng.random((N, 1)) < 0.5
+    row, shift = rng.integers(length, size=2).tolist()
+    shape = [(2, 2, P), (N * P,), (N, 2, 3), (2, 12), (8, 3)][rng.integers(5)]
+
+    def along(function):
+        return lambda x: jnp.moveaxis(function(jnp.moveaxis(x, axis, 0)), 0, axis)
+
+    operations = [
+        along(lambda x: x[order]),
+        along(lambda x: x.at[order].add(x)),
+        along(lambda x: x.at[row].add(x[shift])),
+        along(lambda x: matrix @ x),
+        along(lambda x: jnp.roll(x, shift, 0)),
+        along(lambda x: jnp.roll(jnp.sin(jnp.roll(x, shift, 0)), -shift, 0)),
+        along(lambda x: jnp.pad(x, ((shift, 0), (0, 0)))[row % (shift + 1) :][:length]),
+        along(lambda x: jnp.tile(x, (2, 1))[shift : shift + length]),
+        along(lambda x: jnp.stack([*jnp.unstack(x)][:: -1 if shift % 2 else 1])),
+        along(lambda x: jax.lax.dynamic_update_slice(x, x[:2], (shift, 0))),
+        along(lambda x: jax.lax.map(jnp.cumsum, x, batch_size=1 + shift)),
+        along(lambda x: jax.lax.scan(lambda c, y: (y, y + shift % 2 * c), 0 * x[0], x, reverse=bool(row % 2))[1]),
+        along(lambda x: jax.lax.reduce_window(x, 0.0, jax.lax.add, (2, 1), (1, 1), "SAME")),
+        along(lambda x: jax.grad(lambda y: (y[order] * x).sum())(x)),
+        lambda x: jnp.cumsum(x.reshape(shape), row % len(shape)).reshape(N, P),
+        lambda x: jnp.where(mask, x, x[::-1] if shift == 0 else 1.0),
+        lambda x: jnp.einsum("np,mp,nm->np", x, x, np.eye(N, k=-int(shift == 0))),
+    ]
+    return operations[rng.integers(len(operations))]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_random_program_is_refused_if_its_jacobian_links_two_devices(seed):
+    rng = np.random.default_rng(seed)
+    first, second = draw_operation(rng), draw_operation(rng)
+    jacobian = jax.jit(jax.jacobian(lambda g: second(first(g))))(rng.normal(size=(N, P)).astype(np.float32))
+    links = np.asarray(jacobian).any((1, 3)) & ~np.eye(N, dtype=bool)
+    method = Method(lambda s, net: {"x": second(first(net.grad(s.x)))}, "", False, "doubly", "")
+    with pytest.raises(ddjax.InputError, match="without a message") if links.any() else contextlib.nullcontext():
+        assert not run_dry(method, (N, P), Sampling(1, 0, True), None, {}).messages

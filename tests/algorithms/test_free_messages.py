@@ -7,7 +7,6 @@ import optax
 import pytest
 
 import ddjax
-from ddjax.algorithms.messages.trial import Trial
 from ddjax.algorithms.methods.algorithm import Method, run_dry
 from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.experiments import build
@@ -131,18 +130,13 @@ def test_an_honest_method_is_accepted(name):
     assert check_method(HONEST_STEPS[name]).variables["h"].shape == (N, P)
 
 
-def test_the_trial_separates_any_two_of_many_devices_and_names_the_line_that_combines_them():
+def test_the_check_separates_any_two_of_many_devices_and_names_the_line_that_combines_them():
     def direction(s, net, g):
         sparse = keep_top(g)
         return sparse.at[3].add(sparse[3 + 256])
 
     with pytest.raises(ddjax.InputError, match=r"`return sparse.at\[3\]"):
         check_method(direction, devices=300)
-
-
-def test_a_program_that_the_trace_understands_has_no_trial(monkeypatch):
-    monkeypatch.delattr(Trial, "find_leak")
-    assert check_method(lambda s, net, g: net.mix(jnp.sort(g) / jnp.linalg.norm(g, axis=1, keepdims=True))).messages
 
 
 def pull_toward(net, center):

@@ -80,6 +80,6 @@ def test_unsigned_integers_get_the_notes_of_the_same_floats(values, mark, shape)
 
 
 @pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("values", [[0, 0, 1, 6e307], [-1.7e308, -1.7e308, 1e308, 1.7e308]])
-def test_numbers_near_the_largest_float_are_compared_without_a_warning(values):
-    assert sentinel_notes("x", np.array(values), "") == []
+@pytest.mark.parametrize(("values", "count"), [([0, 0, 1, 6e307], 0), ([-1.7e308, -1.7e308, 1e308, 1.7e308], 1)])
+def test_numbers_near_the_largest_float_are_compared_without_a_warning(values, count):
+    assert len(sentinel_notes("x", np.array(values), "")) == count

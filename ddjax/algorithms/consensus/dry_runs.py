@@ -118,7 +118,7 @@ class _MarkedRun(_DryRun):
     def _distill(self, lesson: _Lesson) -> None:
         self._flow.mark("needed", (lesson.targets, lesson.weights))
         if lesson.loss:  # which may close over arrays
-            self._flow.mark("consulted", lesson.loss(*2 * [jnp.zeros(self._shape[1:])]))
+            self._flow.mark("consulted", self._flow.try_loss(lesson.loss, *2 * [lesson.targets[0]]))
 
     def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
         self._flow.mark("needed", (message, None if when is None else jnp.broadcast_to(when, self._shape[:1])))
@@ -134,10 +134,15 @@ class _MarkedRun(_DryRun):
         has_own_rows = self._arrays[-1].rows == "own"
         return self._flow.stand_in(role, values), self._flow.stand_in(role if has_own_rows else None, weights)
 
-    def _answer(self, message: jax.Array, send: jax.Array | None) -> jax.Array:
-        self._flow.mark("served", message)
-        self._flow.mark("sent", (message if self._is_exact else None, send))
-        return self._flow.stand_in(None, super()._answer(message, send))
+    def answer(self, x: jax.Array, mask: Any = None) -> jax.Array:
+        received = super().answer(x, mask)
+        self._flow.mark("served", x)
+        has_own_mask = np.ndim(self._add_last_axis(mask)) == 3 and len(mask) > 1
+        known = x if self._is_exact and not has_own_mask else None, mask
+        self._flow.mark("sent", known)
+        self._flow.mark("told", known)
+        is_personal = len(x) > 1 or has_own_mask
+        return self._flow.stand_in("delivered" if is_personal else None, received)
 
 
 def list_operations(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> list[str] | None:
@@ -226,7 +231,7 @@ class DryRuns:
         arrays: list[SentArray] = []
 
         def run(problem: Problem) -> None:
-            flow.mark_data(problem)
+            problem = flow.mark_data(problem)
             net = _MarkedRun(self._make_operations(problem, 0), flow, is_exact, agrees)
             rows = jax.tree.map(jnp.copy, self._init_rows(parameters, problem))
             round, seen = flow.stand_in(None, (jnp.int32(0), jnp.zeros((self.count, 1), bool)))

@@ -75,6 +75,7 @@ class Round(ConsensusOperations):
         self._are_predictions_finite = jnp.array(True)
         self._has_nan = jnp.zeros(population.size, bool)
         self._distilled: list[jax.Array] = []  # the mean loss `[N]` of each call of `distill`
+        self._passes = jnp.zeros(population.size)  # over the round's examples, in these calls
         self._options: list[dict[str, Any]] = [{} for _ in population.groups]
 
     def run(self) -> tuple[State, Info]:
@@ -97,7 +98,10 @@ class Round(ConsensusOperations):
         divergence = jnp.where(self._mark_exploded(changes), jnp.inf, divergence)
         if self._rule.needs_checks:
             divergence = jnp.where(self._has_nan, INVALID_TARGETS, divergence)
-        return state, Info(self._phase.loss, divergence, self._phase.steps, join_arrays(self._sent, self._arrays))
+        messages = join_arrays(self._sent, self._arrays)
+        epochs = sum(lesson.epochs for lesson in self._lessons)
+        operations = (self._passes / epochs,) if epochs else ()
+        return state, Info(self._phase.loss, divergence, self._phase.steps, messages, operations)
 
     def _predict(self, logits: bool) -> jax.Array:
         arguments = self._population, self._keys.reference, self._state.devices, self._reference
@@ -145,6 +149,7 @@ class Round(ConsensusOperations):
         devices, mean_loss = distill_on_reference(population, *arguments, compare, lesson.epochs, weights.any(1))
         self._state = self._state._replace(devices=devices)
         self._distilled.append(mean_loss)
+        self._passes += lesson.epochs * (weights != 0).mean(1)
         self._options = [{} for _ in population.groups]  # they hold a forward pass with the old parameters
 
     def _screen(self, lesson: _Lesson, answered: jax.Array | None) -> tuple[jax.Array, jax.Array | None]:

@@ -18,6 +18,7 @@ from ddjax.backend.eager import is_eager, mute_debugging
 from ddjax.backend.mistakes import locate_equation
 from ddjax.backend.unstable import JaxprEqn, Var, is_literal, open_program
 from ddjax.errors import InputError
+from ddjax.models.kernels.operations import allow_kernels
 from ddjax.stacked import traced_shapes, tree_shapes
 from ddjax.types import Problem, PyTree
 
@@ -26,7 +27,8 @@ Role = Literal[
     "local",  # each device has obtained its own row, as with gradients
     "examples",  # the pooled private data
     "indices",  # each device's rows of the pooled private data
-    "unprotected",  # computed from private examples without the noise of DP-SGD
+    "delivered",  # each device has received its own row from the server
+    "shared",  # the devices of these rows have all received the same from the server
     "uploaded",  # only the server has the array
     "reference",  # the same, for the reference set
     "known",  # the server has received the devices' array exactly
@@ -35,11 +37,10 @@ Role = Literal[
     "kept",  # each device keeps its row at the end of the round
     "served",  # the server computes on the array, or sends it
     "sent",  # the devices have received the server's array exactly
+    "told",  # each device has received its own row of the server's array exactly
     "reached",  # the array says in advance which messages get lost
     "mask",  # the array decides which messages are counted
-    "stored",  # the array lasts until the next round
 ]
-STAND_IN = "stand-in"
 _TAG = "ddjax dataflow "
 _COPYING = {"squeeze", "reshape", "copy", "slice", "dynamic_slice", "broadcast_in_dim"}
 
@@ -83,16 +84,32 @@ class Dataflow:
 
     def stand_in(self, role: Role | None, arrays: PyTree, first: int = 0) -> PyTree:
         """Return arrays of the same shapes that depend on nothing, as results of an operation; `None` is for public."""
-        results = jax.tree.map(lambda x: checkpoint_name(jnp.zeros_like(x), STAND_IN), arrays)
+        results = jax.tree.map(lambda x: checkpoint_name(jnp.zeros_like(x), "stand-in"), arrays)
         if role:
             self.mark(role, results, first=first)
         return results
 
-    def mark_data(self, problem: Problem) -> None:
-        """Say that the private examples belong to their devices."""
-        self.mark("examples", (problem.x, problem.y))
+    def mark_data(self, problem: Problem) -> Problem:
+        """Say that the private examples belong to their devices, and return the problem for the dry run.
+
+        There, example `i` belongs to device `i % N`, in the pool as in the local test sets.
+        """
+        if problem.protection is not None:  # a sealed problem has nothing to mark
+            return problem
+        devices = len(problem.private_counts)
+        tests = problem.private_test or ()
+        self.mark("examples", [x for x in jax.tree.leaves((problem.x, problem.y, tests[:2])) if x.ndim])
         self.mark("indices", problem.private_indices)
-        self.mark("unprotected", (problem.x, problem.y, problem.private_indices, problem.private_test))
+        self.mark("local", problem.new_devices, first=devices)
+        if not tests:
+            return problem
+        x, y, holders = tests
+        return problem._replace(private_test=(x, y, jnp.arange(len(holders), dtype=holders.dtype) % devices))
+
+    def try_loss(self, loss: Callable, outputs: jax.Array, targets: jax.Array) -> PyTree:
+        """Return a user's loss and its gradient on public arrays, which depend on whatever the function closes over."""
+        outputs, targets = self.stand_in(None, (outputs, targets))
+        return jax.value_and_grad(lambda outputs: jnp.sum(loss(outputs, targets), dtype=float))(outputs)
 
     def mark_received(self, arrays: PyTree, mask: jax.Array | None, first: int = 0) -> None:
         """Say that the server has received the rows of a `mask` exactly, and so knows this mask."""
@@ -214,6 +231,19 @@ class Graph:
                 pending += self.successors[x] + (self.feedback[x] if later else [])
         return reached
 
+    def find_original(self, x: Var) -> Var:
+        """Return the first array of which `x` is a copy, or else `x`."""
+        while x in self.originals:
+            x = self.originals[x]
+        return x
+
+    def find_personal(self, devices: int) -> set[Var]:
+        """Return the server's arrays of which each device has been told only its row, and cannot compute the others."""
+        sources: tuple[Role, ...] = "uploaded", "local", "examples"
+        unknown = self.find_dependents(x for role in sources for x in self.find_arrays(role))
+        told = {mark.array for mark in self.list_with_originals("told")} & unknown
+        return {x for x in told if count_rows(x) == count_rows(self.find_original(x)) == devices}
+
     def find_public(self) -> set[Var]:
         """Return the server's arrays that all devices receive whenever they are computed."""
         marks = self.list_with_originals("sent")
@@ -256,17 +286,6 @@ class Graph:
                 text = "under --message_loss, no sender knows net.participants in advance; leave it out of this mask"
                 raise blame_equation(mark.equation, text)
 
-    def check_privacy(self) -> None:
-        """Raise `InputError` if anything that is sent, learned or stored depends on private examples without noise."""
-        sources = self.find_arrays("unprotected")
-        exposed = self.find_dependents(sources)
-        roles: tuple[Role, ...] = "needed", "consulted", "served", "mask", "kept", "stored"
-        for mark in (mark for role in roles for mark in self.roles[role] if mark.array in exposed):
-            way = exposed & self.find_ancestors([mark.array])
-            uses = (equation for equation in self.equations if way.intersection(equation.outvars) - sources)
-            text = "the privacy guarantee epsilon covers only net.train, but this uses private examples without noise"
-            raise blame_equation(next(filter(locate_equation, uses), mark.equation), text)
-
     def list_loops(self) -> list[tuple[Any, Any]]:
         """List each result with the input of the same shape that it becomes in the next round or iteration."""
         pairs: list[Any] = [(result, x) for result, inputs in self.feedback.items() for x in inputs]
@@ -292,7 +311,7 @@ def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Any, Any]:
     with mute_debugging():
         is_debugging = is_eager()
         try:
-            with jax.disable_jit(False):
+            with jax.disable_jit(False), allow_kernels(False):  # the analysis knows only JAX's primitives
                 # The lambda is a new function, for which JAX has no cached trace.
                 return jax.make_jaxpr(lambda *values: function(*values), return_shape=True)(*shapes)
         except Exception:  # of any type, from the user's code

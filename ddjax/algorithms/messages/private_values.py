@@ -1,16 +1,19 @@
-"""The check that no device's private value reaches another device or the server without a message.
+"""The check that no device's private value reaches another device or the server without a message."""
 
-The trace decides where it can follow the `owners`, because that is quick and covers all rounds. Only the arrays of
-which it has lost track go to a numeric `trial`.
-"""
-
+import functools
 from collections import defaultdict
 from typing import Any
 
+import numpy as np
+
+from ddjax.algorithms.messages import maps
 from ddjax.algorithms.messages.dataflow import Audience, Graph, Mark, blame_equation, count_rows
-from ddjax.algorithms.messages.owners import Owners, follow_equation, follow_until_stable, merge_owners
-from ddjax.algorithms.messages.trial import Trial
-from ddjax.backend.unstable import JaxprEqn, Var, is_literal
+from ddjax.algorithms.messages.indexing import Value
+from ddjax.algorithms.messages.maps import Map
+from ddjax.algorithms.messages.readers import Follower, follow_until_stable
+from ddjax.algorithms.messages.terms import Term, Terms
+from ddjax.backend.mistakes import locate_equation
+from ddjax.backend.unstable import JaxprEqn, Var, is_literal, open_program
 
 
 def check_private_values(graph: Graph, devices: int, operations: str) -> None:
@@ -18,113 +21,169 @@ def check_private_values(graph: Graph, devices: int, operations: str) -> None:
 
     What the server can compute from the messages that it has received exactly gets the role `uploaded` in the `graph`.
     """
-    analysis = _Analysis(graph)
-    to_device = f"this gives a device the values of others without a message; use {operations}"
-    to_server = f"this gives the server values that the devices have not sent; use the result of {operations}"
-    undecided = []
-    for mark in (*graph.roles["needed"], *graph.roles["kept"]):
-        owners = analysis.owners.get(mark.array)
-        if owners and owners.is_foreign(mark.first, count_rows(mark.array)):
-            raise blame_equation(analysis.find_culprit(mark), to_device)
-        if owners and owners.is_undecided:
-            undecided.append(mark)
-    for mark in graph.roles["consulted"]:
-        if analysis.owners.get(mark.array):
-            advice = "pass stacked arrays to a function in `arrays` or `corrections`, and not through its closure"
-            raise blame_equation(analysis.find_culprit(mark), f"{to_device}, and {advice}")
-    for mark in graph.roles["served"]:
-        owners = analysis.reveal(mark.array, mark.audience)
-        if owners and owners.is_secret:
-            raise blame_equation(analysis.find_culprit(mark), to_server)
-    if culprit := _find_use_of_unsent(graph, analysis, devices):
-        raise blame_equation(culprit, to_server)
+    analysis = _Analysis(graph, devices)
+    analysis.check(operations)
+    # The first analysis has assumed that each mask sends all rows, which the server must not rely on.
+    for mask in {graph.find_original(mark.array) for mark in graph.roles["selector"]}:
+        _Analysis(graph, devices, mask).check(operations)
     graph.roles["uploaded"] += [Mark(x, Audience(), 0, equation) for x, equation in analysis.at_server.items()]
-    graph.private = {x for x, owners in analysis.owners.items() if owners}
-    if not undecided:
-        return
-    public = graph.find_public()
-    of_server = [x for x in graph.scopes if x in public] + [mark.array for mark in graph.roles["uploaded"]]
-    trial = Trial(graph, analysis.owners, devices, [mark.array for mark in undecided], of_server)
-    if culprit := trial.find_leak(undecided):
-        raise blame_equation(culprit, to_device)
-
-
-def _find_use_of_unsent(graph: Graph, analysis: _Analysis, devices: int) -> JaxprEqn | None:
-    """Return the equation in which the server reads rows of an array that its mask has left out, or `None`."""
-    masks = {mark.audience.mask: mark.array for mark in graph.roles["selector"]}
-    received = [mark for mark in graph.list_with_originals("known") if analysis.owners.get(mark.array)]
-    unmasked = {mark.array for mark in received if mark.audience.mask is None}
-    partial = [mark for mark in received if mark.array not in unmasked]
-    dependents = graph.find_dependents([mark.array for mark in partial], unmasked, later=False)
-    for x in (x for x in analysis.at_server if x in dependents):
-        if not graph.find_dependents([x], later=False).isdisjoint(masks.values()):  # the mask precedes the message
-            return analysis.at_server[x]
-    uses = dict(analysis.at_server)
-    for mark in graph.roles["served"]:
-        uses.setdefault(mark.array, mark.equation)
-    if not (results := [x for x in uses if x in dependents]):
-        return None
-    messages = [(mark, masks[mark.audience.mask]) for mark in partial]
-    frozen = [mark.array for mark in received]
-    trial = Trial(graph, analysis.owners, devices, [*results, *masks.values()], frozen)
-    result = trial.find_use_of_unsent(messages, results)
-    return None if result is None else uses[result]
+    graph.private = {x for x, value in analysis.values.items() if value.readers is not None}
 
 
 class _Analysis:
-    """The owners of all arrays of a graph, after any number of rounds.
+    """The readers of all arrays of a graph after any number of rounds, if a `partial_mask` leaves out some rows.
 
     Attributes:
-      owners: array → its `Owners`, or `None` if it is public.
+      values: array → its `Value`.
       at_server: array that combines several devices' exact messages → its equation.
     """
 
-    def __init__(self, graph: Graph):
-        self.owners: dict[Var, Owners | None] = {}
+    def __init__(self, graph: Graph, devices: int, partial_mask: Var | None = None):
+        self.values: dict[Var, Value] = {}
         self.at_server: dict[Var, JaxprEqn] = {}
         self._graph = graph
+        self._partial_mask = partial_mask
+        self._program = open_program(graph.traced)
+        examples = [count_rows(mark.array) for mark in graph.roles["examples"]]
+        self._follower = Follower(Terms(self._program), devices, examples)
         self._culprits: dict[Var, JaxprEqn] = {}
-        self._sources = {x: Owners.of_rows(first, count_rows(x)) for x, _, first, _ in graph.roles["local"]}
-        self._sources |= {x: Owners.of_examples(count_rows(x)) for x in graph.find_arrays("examples")}
-        for x in graph.find_arrays("indices"):
-            self._sources[x] = Owners.of_rows(0, count_rows(x))._replace(is_index=True)
-        self._received: dict[Var, list[Audience]] = defaultdict(list)
+        self._sources = _list_sources(graph, devices)
+        self._sent = graph.find_public()
+        self._told = graph.find_personal(devices)
+        self._masks: dict[Any, Any] = {mark.audience.mask: mark.array for mark in graph.roles["selector"]}
+        self._received: dict[Var, list[Mark]] = defaultdict(list)
         for mark in graph.list_with_originals("known"):
-            self._received[mark.array].append(Audience(mark.audience.branch))
-        self._run_round(follow_until_stable(self._run_round, len(graph.list_loops()) * [None]))
+            self._received[mark.array].append(mark)
+        # A mask may follow a use of its message in the program, so there are at least two passes.
+        follow_until_stable(self._run_round, self._run_round(len(graph.list_loops()) * [None]))
 
-    def reveal(self, x: Var, audience: Audience) -> Owners | None:
-        """Return the owners of an array, which is no secret in the rounds of an `audience` that sends it exactly."""
-        owners = self.owners.get(x)
-        if owners and not owners.has_leak and any(rounds.includes(audience) for rounds in self._received.get(x, ())):
-            return owners._replace(is_secret=False)
-        return owners
+    def check(self, operations: str) -> None:
+        """Raise `InputError` if a device or the server uses what it may not read."""
+        roles = self._graph.roles
+        to_device = f"this gives a device the values of others without a message; use {operations}"
+        to_server = f"this gives the server values that the devices have not sent; use the result of {operations}"
+        for mark in roles["served"]:
+            if _is_secret(self._reveal(mark.array, mark.audience)):
+                raise blame_equation(self._find_culprit(mark), to_server)
+        for mark in (*roles["needed"], *roles["kept"]):
+            rows = mark.first + np.arange(count_rows(mark.array))
+            if not self._may_read(mark.array, rows, rows):
+                is_answer = not _is_secret(self.values[mark.array].readers)
+                advice = ", and let each device read only its own row of a message" if is_answer else ""
+                raise blame_equation(self._find_culprit(mark), to_device + advice)
+        for mark in roles["consulted"]:
+            if not self._may_read(mark.array, 0, self._follower.devices - 1):
+                advice = "pass stacked arrays to a function in `arrays` or `corrections`, and not through its closure"
+                raise blame_equation(self._find_culprit(mark), f"{to_device}, and {advice}")
+        for x, marks in self._received.items():
+            masks = {self._masks.get(mark.audience.mask) for mark in marks}
+            if None not in masks:  # a mask must not depend on what the server computes from its own message
+                for y in self._graph.find_dependents([x], later=False) & self.at_server.keys():
+                    if masks <= self._graph.find_dependents([y], later=False):
+                        raise blame_equation(self.at_server[y], to_server)
 
-    def find_culprit(self, mark: Mark) -> JaxprEqn:
-        """Return the equation at which the leak of a marked array begins."""
-        return self._culprits.get(mark.array, mark.equation)
+    def _may_read(self, x: Any, lowest: Any, highest: Any) -> bool:
+        if (readers := self.values[x].readers) is None:
+            return True
+        readers, needed = maps.align(readers, maps.make_map(lowest, highest, readers.ndim - 1))
+        return bool((readers[..., :2] <= needed[..., :2]).all())
 
-    def _run_round(self, fed: list[Any]) -> list[Any]:
-        loops = self._graph.list_loops()
-        self.owners.update(self._sources)
+    def _reveal(self, x: Any, audience: Audience) -> Map:
+        """Return the map of an array, whose sent rows are no secret in the rounds of an `audience` that sends them."""
+        readers = self.values[x].readers
+        for mark in self._received.get(x, ()):
+            if readers is not None and Audience(mark.audience.branch).includes(audience):
+                readers, is_sent = maps.align(readers, self._mark_sent(mark, x.aval.shape))
+                is_revealed = is_sent & ~maps.mark_mixed(readers)[..., None]
+                readers = maps.compact(np.where(is_revealed, np.minimum(readers, [np.inf, np.inf, 0, 1]), readers))
+        return readers
+
+    def _mark_sent(self, message: Mark, shape: tuple[int, ...]) -> Map:
+        """Return which entries of a message its mask may send; all if the message is a copy of another shape."""
+        if message.audience.mask and (mask := self.values.get(self._masks[message.audience.mask])):
+            is_sent = self._follower.terms.find_zeros(mask.term)[..., 1:]
+            if len(is_sent) > 1 and shape:
+                is_sent = is_sent[message.first :][: shape[0]]
+            axes = {axis: axis for axis in maps.list_varying_axes(is_sent)}
+            if all(shape[axis : axis + 1] == (is_sent.shape[axis],) for axis in axes):
+                return maps.move(is_sent, axes, len(shape))
+        return np.ones(1, bool)
+
+    def _find_culprit(self, mark: Mark) -> JaxprEqn:
+        """Return the user's equation at which the leak of a marked array begins."""
+        producers = [equation for equation in self._graph.equations if mark.array in equation.outvars]
+        candidates = [*filter(None, [self._culprits.get(mark.array)]), mark.equation, *producers]
+        return next(filter(locate_equation, candidates), mark.equation)
+
+    def _run_round(self, fed: list[Map]) -> list[Map]:
+        graph = self._graph
+        follower = self._follower
+        follower.terms.forget_shared()
         self.at_server.clear()
-        earlier = {x: (result, owners) for (result, x), owners in zip(loops, fed, strict=True) if owners}
-        for equation in filter(lambda equation: equation.outvars, self._graph.equations):
-            audience = self._graph.find_audience(equation.outvars[0])
-            variables: list[Any] = [x for x in equation.invars if not is_literal(x)]
-            operands = {x: self.reveal(x, audience) for x in variables}
-            for x, owners in zip(equation.outvars, follow_equation(equation, operands), strict=True):
-                causes = [*operands]
-                if x in earlier:
-                    causes.append(earlier[x][0])
-                    owners = merge_owners(owners, earlier[x][1])
-                self._store(x, self._sources.get(x, owners), equation, causes)
-        return [self.reveal(result, self._graph.find_audience(result)) for result, _ in loops]
+        loops = graph.list_loops()
+        earlier = {x: (result, readers) for (result, x), readers in zip(loops, fed, strict=True)}
+        inputs: Any = self._program.invars
+        self.values |= follower.read_constants(self._program) | {x: Value(Term(x.aval.shape)) for x in inputs}
+        for x in self._sources.keys() & {*inputs}:
+            self.values[x] = self.values[x]._replace(readers=self._sources[x])
+        for equation in filter(lambda equation: equation.outvars, graph.equations):
+            audience = graph.find_audience(equation.outvars[0])
+            operands = [follower.read(x, self.values) for x in equation.invars]
+            causes: list[Any] = []
+            variables: Any = equation.invars
+            for place, x in enumerate(variables):
+                if not is_literal(x):
+                    operands[place] = operands[place]._replace(readers=self._reveal(x, audience))
+                    causes.append(x)
+            for x, value in zip(equation.outvars, follower.follow(equation, operands), strict=True):
+                result, readers = earlier.get(x, (None, None))
+                if result is not None:
+                    value = Value(Term(value.term.shape), maps.merge(value.readers, readers))
+                self._store(x, value, equation, [*causes, result])
+        return [self._reveal(result, graph.find_audience(result)) for result, _ in loops]
 
-    def _store(self, x: Var, owners: Owners | None, equation: JaxprEqn, causes: list[Var]) -> None:
-        if owners and owners.has_leak and not owners.is_secret:
+    def _store(self, x: Var, value: Value, equation: JaxprEqn, causes: list[Var]) -> None:
+        term, readers = value
+        if x is self._partial_mask:
+            term.assume(_make_partial_mask(term.shape))
+        self.values[x] = Value(term, readers := self._sources.get(x, readers))
+        is_known = not _is_secret(self._reveal(x, self._graph.find_audience(x)))
+        if is_known and x in self._told:
+            rows = np.arange(count_rows(x))
+            self.values[x] = Value(term, maps.make_map(rows, rows, len(term.shape), is_secret=False))
+        elif is_known and x in self._sent:
+            self.values[x] = Value(term)
+        elif readers is not None and not _is_secret(readers) and maps.mark_mixed(readers).all():
             self.at_server[x] = equation
-            owners = None
-        elif owners and owners.has_leak:
+            self.values[x] = Value(term)
+        elif readers is not None and maps.mark_unplaced(readers).any():
             self._culprits.setdefault(x, next((self._culprits[y] for y in causes if y in self._culprits), equation))
-        self.owners[x] = owners
+
+
+def _list_sources(graph: Graph, devices: int) -> dict[Var, Map]:
+    """Return the maps of the arrays whose readers the operations have marked."""
+
+    @functools.cache
+    def make_map(role: str, first: int, count: int, rank: int) -> Map:
+        rows = first + np.arange(count)
+        if role == "shared":
+            return maps.make_map(rows[0], rows[-1], rank, is_secret=False)
+        rows = rows % devices if role == "examples" else rows
+        return maps.make_map(rows, rows, rank, is_secret=role != "delivered", is_index=role == "indices")
+
+    marks: Any = [
+        (role, mark) for role in ("local", "examples", "indices", "delivered", "shared") for mark in graph.roles[role]
+    ]
+    return {x: make_map(role, first, count_rows(x), x.aval.ndim) for role, (x, _, first, _) in marks if x.aval.size}
+
+
+def _is_secret(readers: Map) -> bool:
+    return readers is not None and bool(readers[..., maps.SECRET].any())
+
+
+def _make_partial_mask(shape: tuple[int, ...]) -> np.ndarray:
+    """Return a mask that leaves out its first entry, and has its last unless that is the first."""
+    mask = np.random.default_rng(0).random(shape or 1) < 0.5
+    mask.flat[-1] = True
+    mask.flat[0] = False
+    return mask.reshape(shape)

@@ -85,6 +85,11 @@ class DryRun(Operations):
             self.used.add("compress")
         return super().compress(x, compressor)
 
+    def upload(self, x: Any, *arrays: Any, **options: Any) -> Any:
+        """Mark the flow."""
+        self.flow.mark("served", options.get("fill"))
+        return super().upload(x, *arrays, **options)
+
     def list_named_compressors(self) -> frozenset[str]:
         """Return the compressors that the method has named, unless it also uses the setting `compressor`."""
         if "compress" in self.used:
@@ -174,4 +179,7 @@ class DryRun(Operations):
             return map_arrays(partial(self.flow.stand_in, "uploaded"), result)
         self.flow.mark("served", x)
         self.flow.mark("sent", x, mask=links)
-        return map_arrays(partial(self.flow.stand_in, None), result)
+        has_own_rows = links is not None and not any(
+            links is x and not jnp.ndim(mask) for mask, x in self._masks.values()
+        )
+        return map_arrays(partial(self.flow.stand_in, "delivered" if has_own_rows else None), result)

@@ -17,6 +17,7 @@ from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.protocols.stages import Transfer, Work
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys, round_keys
+from ddjax.learning.sealing import seal_problem, unseal_problem
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.messages import Message, list_sizes
 from ddjax.stacked import tree_shapes
@@ -90,7 +91,8 @@ def build_protocol(
         losses = ledger.loss, divergence
         if net._has_negative_targets is not False:
             losses = jax.tree.map(lambda loss: jnp.where(net._has_negative_targets, INVALID_TARGETS, loss), losses)
-        return state, Info(*losses, ledger.gradients, as_traffic(ledger.messages))
+        operations = tuple(amounts for _, amounts in net._operations)
+        return state, Info(*losses, ledger.gradients, as_traffic(ledger.messages), operations)
 
     @functools.cache
     def run_dry(checks: bool, structure: Any, *leaves: Any) -> _Outline:
@@ -99,7 +101,7 @@ def build_protocol(
 
         def trace(devices: tuple, server_model: tuple, second_model: tuple, problem: Problem) -> None:
             key = jax.random.key(0)
-            flow.mark_data(problem)
+            problem = flow.mark_data(seal_problem(problem, key))
             if setup.is_reference_at_server:
                 flow.mark("reference", (problem.reference, problem.reference_labels))
             before = jax.tree.map(jnp.copy, open_state(key, devices, server_model, second_model, problem))
@@ -111,7 +113,6 @@ def build_protocol(
                 net.mark_devices("kept", after.devices)
                 net.mark_devices("kept", after.second_model)
                 flow.mark("served", after.server_model)
-                flow.mark("stored", (before.variables, after.variables))
                 flow.feed_back(after._replace(memory=()), before)
 
         problem = jax.tree.unflatten(structure, leaves)
@@ -120,16 +121,12 @@ def build_protocol(
         net = nets[-1]
         if checks and program:
             net.check(flow.read(program))
-        elif checks and problem.protection is not None:
-            raise InputError(
-                "a protocol that cannot be traced has no privacy guarantee; leave out --debug or --epsilon"
-            )
         if _is_lossy(setup.compressor) and all(message.compressor == "" for message in net._messages.values()):
             raise InputError("this compressor suits none of the algorithm's messages; use another, such as uint8")
         return _Outline(net._messages, net.initializers, net.stages)
 
     def inspect(problem: Problem, checks: bool) -> _Outline:
-        leaves, structure = jax.tree.flatten(tree_shapes(problem))
+        leaves, structure = jax.tree.flatten(tree_shapes(unseal_problem(problem)))
         return run_dry(checks, structure, *leaves)
 
     def list_messages(problem: Problem, checks: bool = False) -> Traffic:

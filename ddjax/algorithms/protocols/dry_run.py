@@ -16,7 +16,6 @@ from ddjax.backend.mistakes import locate_function
 from ddjax.errors import InputError
 from ddjax.learning import Phase, Population, RoundKeys
 from ddjax.learning.reference_phase import Compare
-from ddjax.mixing.messages import Message
 from ddjax.mixing.server import split_receiver
 from ddjax.networks import Faulty
 from ddjax.types import MixerState, Problem, PyTree
@@ -27,23 +26,27 @@ class DryRun(ProtocolOperations):
 
     Attributes:
       initializers: the function that starts the memory of each operation that has one.
-      stages: what the devices compute and send, in its order.
     """
 
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem, flow: Dataflow):
         super().__init__(setup, keys, state, problem)
         self.initializers: list[Initializer] = []
-        self.stages: list[Work | Transfer] = []
         self._flow = flow
+        self._common_masks: list[Any] = []  # which are the same for all devices
         is_attacked = getattr(split_receiver(setup.population.heard)[0], "attack", None)
         self._is_exact = not (setup.compressor or is_attacked or isinstance(problem.network, Faulty))
         if getattr(problem.network, "message_loss", 0):
             flow.mark("reached", self.participants)
 
-    def upload(self, x: PyTree, *arrays: PyTree, weights: Any = None, **options: Any) -> PyTree:
+    @property
+    def stages(self) -> list[Work | Transfer]:
+        """What the devices compute and send, in its order."""
+        return [stage for stage, _ in self._operations]
+
+    def upload(self, x: PyTree, *arrays: PyTree, **options: Any) -> PyTree:
         """Mark the flow."""
-        self._flow.mark("served", weights)
-        return self._flow.stand_in("uploaded", super().upload(x, *arrays, weights=weights, **options))
+        self._flow.mark("served", (options.get("weights"), options.get("fill")))
+        return self._flow.stand_in("uploaded", super().upload(x, *arrays, **options))
 
     def gather(self, x: PyTree, mask: Any = None, **options: Any) -> tuple[PyTree, PyTree]:
         """Mark the flow."""
@@ -70,8 +73,6 @@ class DryRun(ProtocolOperations):
 
     def check(self, graph: Graph) -> None:
         """Raise `InputError` if anything travels without a message, or if no private example is read."""
-        if self.problem.protection is not None:
-            graph.check_privacy()
         if (size := self._setup.population.size) > 1:
             sends = "net.mix or net.gather" if self._setup.has_graph else "net.average, net.upload or net.gather"
             check_private_values(graph, size, sends)
@@ -90,7 +91,9 @@ class DryRun(ProtocolOperations):
         if direction == "down":
             flow.mark("served", x)
             flow.mark("sent", x if self._is_exact else None, mask)
+            flow.mark("told", x if self._is_exact else None)
             flow.mark("sent", mask)  # a device sees what it gets
+            flow.mark("told", mask)
             return result
         first = self._find_rows(group).start or 0
         flow.mark("needed", x, mask, first)
@@ -104,16 +107,21 @@ class DryRun(ProtocolOperations):
         self._flow.mark("consulted", mixed)  # the rule may close over arrays
         return mixed
 
-    def _count(self, direction: str, message: Message, counts: jax.Array) -> str:
-        kind = super()._count(direction, message, counts)
-        self.stages.append(Transfer(direction, kind))
-        return kind
+    def _read_mask(self, mask: Any, most_axes: int) -> Any:
+        checked = super()._read_mask(mask, most_axes)
+        if np.shape(mask)[:1] in ((), (1,)):
+            self._common_masks.append(checked)
+        return checked
 
-    def _note_work(self, work: Work) -> None:
-        self.stages.append(work)
-
-    def _send_down(self, *arguments: Any) -> PyTree:
-        return self._flow.stand_in(None, super()._send_down(*arguments))
+    def _send_down(self, x: PyTree, mask: Any, group: int | None, *arguments: Any) -> PyTree:
+        received = super()._send_down(x, mask, group, *arguments)
+        has_common_mask = mask is None or any(mask is common for common in self._common_masks)
+        is_personal = not has_common_mask or any(len(leaf) > 1 for leaf in jax.tree.leaves(x))
+        if not is_personal and self._count_members(group) == len(self.participants):
+            return self._flow.stand_in(None, received)
+        return self._flow.stand_in(
+            "delivered" if is_personal else "shared", received, self._find_rows(group).start or 0
+        )
 
     def _recall(self, initialize: Initializer) -> MixerState:
         self.initializers.append(initialize)
@@ -122,9 +130,7 @@ class DryRun(ProtocolOperations):
     def _predict(self, population: Population, models: Devices, x: Any, logits: bool, width: int) -> jax.Array:
         """Return outputs that depend on what the real ones depend on."""
         rows = jnp.concatenate([_summarize_rows(stacked.params) for stacked in models]) + _summarize(x)
-        # Each output gets a public factor, so that a trial sees changes also in their order.
-        factors = self._flow.stand_in(None, jnp.zeros((1, len(x), width or self._count_outputs())))
-        return jnp.sin(rows[:, None, None] * factors) + (0 if logits or width else 1)
+        return jnp.broadcast_to(rows[:, None, None], (len(rows), len(x), width or self._count_outputs()))
 
     def _train(self, population: Population, **options: Any) -> PyTree:
         term = options.get("term")
@@ -132,12 +138,12 @@ class DryRun(ProtocolOperations):
         if may_close_over_arrays or (term and term.collect):
             return super()._train(population, **options)
         self._guard.check()
+        self._note_work(Work("steps", population))
         self._mark_training(population, devices=self._get_models(population), **options)
         self._set_models(population, self._stand_in_groups(self._get_models(population)))
         return None
 
     def _mark_training(self, population: Population, **arguments: Any) -> None:
-        self._note_work(Work("steps", population))
         self.mark_devices("needed", arguments["devices"])
         if (corrections := arguments.get("corrections")) is not None:
             self.mark_devices("needed", corrections)
@@ -153,24 +159,21 @@ class DryRun(ProtocolOperations):
                 f"{locate_function(term.loss)}: epsilon does not cover a term in the private loss; {remedy}"
             )
         self._mark_training(population, **arguments)
-        if problem is not self.problem:
-            self._flow.mark("stored", [x for x, plain in zip(problem, self.problem, strict=True) if x is not plain])
         names = arguments.keys() & {"devices", "arrays", "corrections", "targets", "mask", "active", "options"}
         stand_ins = self._flow.stand_in(None, {name: arguments[name] for name in sorted(names)})
-        data = self._flow.stand_in(None, {name: getattr(problem, name) for name in ("x", "y", "private_indices")})
-        stand_ins["problem"] = problem._replace(**data)
+        if problem.protection is None:
+            data = {name: getattr(problem, name) for name in ("x", "y", "private_indices")}
+            stand_ins["problem"] = problem._replace(**self._flow.stand_in(None, data))
         devices, phase = super()._run_training(population, **arguments | stand_ins)
         self._flow.mark("consulted", (devices, phase.collected))
         results = self._flow.stand_in("local", phase._replace(gradients=None))
-        self._flow.mark("unprotected", (results.loss, results.collected))
         gradients = phase.gradients and self._stand_in_groups(phase.gradients)
         steps = self._flow.stand_in(None, phase.steps)
         return self._stand_in_groups(devices), results._replace(gradients=gradients, steps=steps)
 
     def _distill(self, population: Population, x: Any, targets: Any, loss: Compare, epochs: int, active: Any) -> None:
         self._guard.check()
-        outputs = jnp.zeros((len(x), self._count_outputs()))
-        closed_over = loss(outputs, jnp.zeros_like(targets[0]))
+        closed_over = self._flow.try_loss(loss, jnp.zeros((len(x), self._count_outputs())), targets[0])
         models = self._get_models(population)
         if population is self._setup.server:
             self._flow.mark("served", (x, targets, closed_over, models))

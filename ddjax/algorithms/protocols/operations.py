@@ -18,6 +18,7 @@ from ddjax.learning import LossTerm, Phase, Population, RoundKeys
 from ddjax.learning.features import feature_width
 from ddjax.learning.population import Correct
 from ddjax.learning.reference_phase import Compare, distill_on_reference, draw_reference
+from ddjax.learning.sealing import LOSSES, Sealed
 from ddjax.learning.teaching import prepare_distillation
 from ddjax.mixing.server import split_receiver
 from ddjax.stacked import fill_outside, replicate_tree, tree_shapes
@@ -35,7 +36,10 @@ class _CountedPopulation(Population):
 
     def train(self, *arguments: Any, **options: Any) -> Any:
         call = read_signature(Population.train).bind(self, *arguments, **options)
-        return self.run(**{name: value for name, value in call.arguments.items() if name != "self"})
+        devices, phase = self.run(**{name: value for name, value in call.arguments.items() if name != "self"})
+        if self.groups[0].learner.protected:
+            phase = phase._replace(loss=Sealed(phase.loss, LOSSES))
+        return devices, phase
 
 
 class ProtocolOperations(MessageOperations):
@@ -59,7 +63,7 @@ class ProtocolOperations(MessageOperations):
       devices: the present `params` and `optimizer` state, stacked for each architecture; you may assign to it.
       participants: Booleans `[N]`, the devices that the server reaches in this round.
       population: the learners of the devices.
-      problem: the data of all devices.
+      problem: the data of all devices; under differential privacy, its private arrays have only shapes.
     """
 
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem):
@@ -196,7 +200,10 @@ class ProtocolOperations(MessageOperations):
         if not loss:
             self._check_probabilities(population, targets)
         if not server:
-            self._note_work(Work("digest", population, epochs * len(x)))
+            shares = 1.0 if weights is None else (weights != 0).mean(1)
+            self._note_work(
+                Work("digest", population, epochs * len(x)), fill_outside(active, shares * jnp.ones(shape[0]), 0)
+            )
         self._distill(population, x, *prepare_distillation(population, targets, loss, weights), epochs, active)
 
     def _draw(self, examples: Any) -> Any:
@@ -233,8 +240,9 @@ class ProtocolOperations(MessageOperations):
     def _count_outputs(self) -> int:
         return self._setup.population.outputs_count(self.problem)
 
-    def _note_work(self, work: Work) -> None:
-        """Let a dry run know what the devices compute."""
+    def _note_work(self, work: Work, amounts: Any = 1.0) -> None:
+        """Note what the devices compute; `amounts` `[N]` are their steps, or their shares of the examples."""
+        self._operations.append((work, jnp.broadcast_to(amounts, self.participants.shape)))
 
     def _read_inputs(self, x: Any, server: bool, is_at_server: bool) -> jax.Array:
         if x is None and server and self._setup.is_server_on_features:
@@ -282,6 +290,7 @@ class ProtocolOperations(MessageOperations):
     def _run_training(self, population: Population, **arguments: Any) -> tuple[Devices, Phase]:
         devices, phase = population.train(**arguments)
         self._count_steps(phase.steps, phase.loss)
+        self._note_work(Work("steps", population), phase.steps)
         self._term_loss += phase.distillation_loss
         return devices, phase
 

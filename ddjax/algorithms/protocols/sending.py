@@ -9,8 +9,9 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.algorithms.consensus.gathering import check_gathering, deliver
-from ddjax.algorithms.messages.ledger import Kind, TraceGuard, normalize_weights, open_ledger
+from ddjax.algorithms.messages.ledger import Kind, TraceGuard, as_traffic, normalize_weights, open_ledger
 from ddjax.algorithms.protocols.setup import Setup
+from ddjax.algorithms.protocols.stages import Transfer, Work
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys
 from ddjax.mixing.base import renew_rows
@@ -67,6 +68,7 @@ class MessageOperations:
         self._earlier_memory = getattr(state, "memory", ())
         self._memory: list[MixerState] = []  # of the mixers and of error feedback, in the order of the operations
         self._has_read_reference = False
+        self._operations: list[tuple[Work | Transfer, Any]] = []  # each with its entry of `Info.operations`
         self._guard = TraceGuard("its `mask`")
 
     def key(self) -> jax.Array:
@@ -360,15 +362,15 @@ class MessageOperations:
         links = self._network.sent
         return links.links() * counts[links.pairs()[1]] if direction == "peer" else counts
 
-    def _count(self, direction: str, message: Message, counts: jax.Array) -> str:
-        """Count messages, and return the name of their kind."""
+    def _count(self, direction: str, message: Message, counts: jax.Array) -> None:
+        """Count messages under the name of their kind."""
         name = message.content if message.form in (WHOLE, ROW) else f"{message.content} ({message.form})"
         if self._messages.setdefault((direction, name), message).size != message.size:
             name += f" of {message.size:,} bytes"
             self._messages[direction, name] = message
         messages = self._ledger.messages
         self._update(messages=messages | {(direction, name): messages.get((direction, name), 0) + counts})
-        return name
+        self._operations.append((Transfer(direction, name), as_traffic({(direction, name): counts})))
 
     def _read_mask(self, mask: Any, most_axes: int) -> Any:
         if mask is None or mask is self.participants:  # only participants send anyway, and lost messages count

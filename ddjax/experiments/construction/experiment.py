@@ -13,10 +13,10 @@ import numpy as np
 from ddjax import data
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend import host, sharding
-from ddjax.backend.eager import abstract_key
+from ddjax.backend.eager import abstract_key, mute_debugging
 from ddjax.backend.keys import make_key
 from ddjax.backend.memo import end_handover, hand_over_results, is_sharing
-from ddjax.backend.mistakes import explain_mistakes
+from ddjax.backend.mistakes import allow_rank_promotion, explain_mistakes
 from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, follow_plan, make_plan
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
@@ -55,7 +55,8 @@ from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
-from ddjax.learning.private_steps import count_private_steps
+from ddjax.learning.private_steps import check_losses_unused, count_private_steps
+from ddjax.learning.sealing import seal_problem
 from ddjax.models.build import Constructor
 from ddjax.networks import Topology
 from ddjax.registry import Registry, bound_objects
@@ -593,13 +594,34 @@ def _match_and_freeze_weights(
 
 
 def trace_private_steps(experiment: Experiment) -> int:
-    """Count the DP-SGD steps of a device in a whole run, from the traces of the algorithm's `init` and `round`."""
+    """Count the DP-SGD steps of a device in a whole run, from the traces of the algorithm's `init` and `round`.
+
+    Raises:
+      InputError: the guarantee would not hold for this algorithm.
+    """
     simulation = experiment.simulation
+    algorithm = simulation.algorithm
+
+    def start(key: jax.Array, problem: Problem, probe: jax.Array) -> Any:
+        return algorithm.init(key, seal_problem(problem, key, probe))
+
+    def advance(key: jax.Array, state: Any, problem: Problem, probe: jax.Array) -> Any:
+        state, info = algorithm.round(key, state, seal_problem(problem, key, probe))
+        return state, info.steps, info.messages
+
+    inputs = tree_shapes(simulation.problem), 0.0
+    try:
+        with jax.set_mesh(simulation.mesh), mute_debugging(), allow_rank_promotion():
+            first = open_program(jax.make_jaxpr(start)(abstract_key(), *inputs))
+            later = open_program(jax.make_jaxpr(advance)(abstract_key(), simulation.shapes.state, *inputs))
+    except TypeError as error:  # only `--debug` lets code that needs the values of arrays get this far
+        raise InputError(
+            "code that cannot be traced has no privacy guarantee; leave out --debug or --epsilon"
+        ) from error
+    for program in first, later:
+        check_losses_unused(program)
     devices = experiment.population.size
-    with jax.set_mesh(simulation.mesh):
-        start = jax.make_jaxpr(experiment.algorithm.init)(abstract_key(), simulation.problem)
-    in_rounds = count_private_steps(open_program(simulation.traced), devices, experiment.settings.rounds)
-    return count_private_steps(open_program(start), devices, 1) + in_rounds
+    return count_private_steps(first, devices, 1) + count_private_steps(later, devices, experiment.settings.rounds)
 
 
 def current_input_digest(settings: Record) -> str:

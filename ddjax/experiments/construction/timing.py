@@ -1,6 +1,6 @@
 """Speeds of the devices of an experiment, from its hardware profiles and the FLOPs of a round."""
 
-import collections
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -22,7 +22,7 @@ from ddjax.models import MODELS
 from ddjax.settings.record import Record
 from ddjax.settings.usage import select_entry
 from ddjax.simulation.timing import COMMUNICATION_FIRST, LOCAL_STEPS_FIRST, SERVER_FIRST, Timing
-from ddjax.types import Problem, working_dtype
+from ddjax.types import Algorithm, Problem, working_dtype
 
 
 def build_timing(
@@ -37,57 +37,66 @@ def build_timing(
     The models of `population` must use the convolution strategy `native`, so that their FLOPs are counted correctly.
     The `stages` of a protocol replace what the algorithm's entry says about its work and its order.
     """
+    work: list[np.ndarray | None] = []
+    parts: tuple[tuple[int, ...], ...] = ()
     if stages:
-        (step, phase, digest), order, shares = _follow_stages(settings, problem, stages)
+        work = _count_stage_flops(settings, problem, stages)
+        step, phase, digest = _sum_stage_flops(stages, work, population.size)
+        # Consecutive messages in one direction travel together.
+        runs = [(stage, [*items]) for stage, items in itertools.groupby(enumerate(stages), lambda item: item[1].stage)]
+        order = tuple(stage for stage, _ in runs)
+        parts = tuple(tuple(number for number, _ in items) for _, items in runs)
     else:
         step, phase, digest = count_device_flops(settings, problem, population)
-        order = stage_order(settings, _outline_consensus(settings, problem, population))
-        shares = None
+        rule = _outline_consensus(settings, problem, population)
+        order = stage_order(settings, rule)
+        if rule and rule.epochs:
+            work = [digest]
+            parts = tuple((0,) if stage == "digest" else () for stage in order)
 
     def table(values: Callable[[Profile], Any]) -> np.ndarray:
         return np.stack([np.broadcast_to(values(p), population.size) for p in profiles.values()], 1).astype(
             working_dtype()
         )
 
+    def seconds(flops: np.ndarray) -> np.ndarray:
+        return table(lambda profile: flops / profile.gflops / 1e9)
+
     links = jax.eval_shape(lambda key: problem.network.at_round(key, jnp.int32(0)).sent.links(), jax.random.key(0))
     return Timing(
         names=tuple(profiles),
-        step=table(lambda profile: step / profile.gflops / 1e9),
-        phase=table(lambda profile: phase / profile.gflops / 1e9),
+        step=seconds(step),
+        phase=seconds(phase),
         send=table(lambda profile: 8e-6 / profile.upload_mbps),
         receive=table(lambda profile: 8e-6 / profile.download_mbps),
         latency=table(lambda profile: profile.latency_ms / 1e3),
         compute_watts=table(lambda profile: profile.compute_watts),
         radio_watts=table(lambda profile: profile.radio_watts),
         links=problem.network.ends(np.ones(links.shape)) if len(links.shape) == 1 else None,
-        digest=table(lambda profile: digest / profile.gflops / 1e9),
+        digest=seconds(digest),
         order=order,
-        shares=shares,
+        parts=parts,
+        work=tuple(None if flops is None else seconds(flops) for flops in work),
         jitter=table(lambda profile: profile.jitter) if any(np.any(p.jitter) for p in profiles.values()) else None,
     )
 
 
-def _follow_stages(settings: Record, problem: Problem, stages: Sequence[Work | Transfer]) -> tuple[Any, Any, Any]:
-    """Return the FLOPs of a protocol as `count_device_flops` does, followed by `Timing.order` and `Timing.shares`."""
+def _count_stage_flops(
+    settings: Record, problem: Problem, stages: Sequence[Work | Transfer]
+) -> list[np.ndarray | None]:
+    """Return each device's FLOPs for each `Work` of a protocol, and `None` for each message."""
     populations = {id(item.models): item.models for item in stages if isinstance(item, Work)}
     passes = {key: _count_pass_flops(settings, problem, models) for key, models in populations.items()}
-    flops: dict[str, list[np.ndarray]] = {"steps": [], "phase": [], "digest": []}
-    totals: dict[tuple[str, str], float] = collections.defaultdict(float)
-    merged: list[tuple[str, dict[str, float]]] = []  # consecutive messages in one direction travel together
-    for item in stages:
-        kind, amount = "", 1.0
-        if isinstance(item, Transfer):
-            kind = item.kind
-        else:
-            flops[item.stage].append(_count_work_flops(item, problem, *passes[id(item.models)]))
-            amount = float(flops[item.stage][-1].sum()) or 1.0
-        if not merged or merged[-1][0] != item.stage:
-            merged.append((item.stage, collections.defaultdict(float)))
-        merged[-1][1][kind] += amount
-        totals[item.stage, kind] += amount
-    shares = tuple(tuple((kind, part / totals[stage, kind]) for kind, part in parts.items()) for stage, parts in merged)
-    step, phase, digest = (sum(parts, np.zeros(len(problem.private_counts))) for parts in flops.values())
-    return (step / max(len(flops["steps"]), 1), phase, digest), tuple(stage for stage, _ in merged), shares
+    return [_count_work_flops(x, problem, *passes[id(x.models)]) if isinstance(x, Work) else None for x in stages]
+
+
+def _sum_stage_flops(stages: Sequence[Work | Transfer], work: Sequence[Any], devices: int) -> tuple[np.ndarray, ...]:
+    """Return the FLOPs of a protocol as `count_device_flops` does, for a round without masks."""
+    steps, phase, digest = (
+        [flops for item, flops in zip(stages, work, strict=True) if item.stage == stage] or [np.zeros(devices)]
+        for stage in ("steps", "phase", "digest")
+    )
+    return np.mean(steps, 0), np.sum(phase, 0), np.sum(digest, 0)
 
 
 def _count_work_flops(work: Work, problem: Problem, forward: np.ndarray, training: np.ndarray) -> np.ndarray:
@@ -121,6 +130,16 @@ def _count_pass_flops(settings: Record, problem: Problem, population: Population
             step_flops = (step_flops + settings.head_steps * (sum(layers) + layers[-1])) / (1 + settings.head_steps)
         passes += count * [(sum(layers), step_flops * (2 if settings.sam_radius else 1))]
     return np.array(passes).T
+
+
+def describe_work(settings: Record, algorithm: Algorithm, problem: Problem) -> list[Any]:
+    """List what simulated time reads from a user's algorithm or rule, and what the trace of a round may not show."""
+    stages = algorithm.list_stages(problem) if algorithm.list_stages else ()
+    work = [
+        (item.stage, item.models.parameter_counts(), *item[2:]) if isinstance(item, Work) else item for item in stages
+    ]
+    rule = algorithm.rule and algorithm.rule.outline(problem)
+    return [work, rule, stage_order(settings, rule)]
 
 
 def _outline_consensus(settings: Record, problem: Problem, population: Population) -> RuleOutline | None:

@@ -24,8 +24,8 @@ _ALLOWED: ContextVar[bool] = ContextVar("kernels", default=True)
 
 
 def allow_kernels(allowed: bool) -> contextlib.AbstractContextManager[None]:
-    """Set whether layers that are traced inside this `with` block may use the CPU kernels."""
-    return set_temporarily(_ALLOWED, allowed)
+    """Set whether the layers that are traced in this block may use the CPU kernels, unless an outer one forbids it."""
+    return set_temporarily(_ALLOWED, allowed and _ALLOWED.get())
 
 
 def explain_unavailable() -> str:

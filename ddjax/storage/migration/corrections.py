@@ -798,4 +798,15 @@ _CORRECTIONS = (
         _may_personalize_after_warmup,
         is_after_training=True,
     ),
+    Correction(
+        15,
+        "if its algorithm draws random numbers in `correct`, changes the noise, or reads private examples or losses, "
+        "its privacy guarantee does not hold, and its models must not be published",
+        lambda run: (run["epsilon"] or run["client_epsilon"]) and run.has_own("algorithm", ALGORITHMS),
+    ),
+    Correction(
+        15,
+        "if its protocol or rule has masks, operations that these left out took simulated time and energy",
+        lambda run: run["clock"] and (run.has_own("algorithm", ALGORITHMS) or run.has_own("consensus", CONSENSUS)),
+    ),
 )

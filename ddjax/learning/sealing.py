@@ -1,0 +1,141 @@
+"""The problem that an algorithm gets under differential privacy, in which only the DP-SGD step can read private data.
+
+A sealed problem keeps the shapes of its private arrays, but not their values. It also holds the key of the noise, which
+does not follow from any key that the algorithm gets. This prevents mistakes; Python cannot stop code that looks for
+these values on purpose.
+"""
+
+from typing import Any, NoReturn
+
+import jax
+
+from ddjax.backend.mistakes import locate_caller
+from ddjax.errors import InputError
+from ddjax.types import Problem
+
+_EXAMPLES = "only the steps of DP-SGD may read private examples; use public data, such as the reference set"
+_REASONS = dict.fromkeys(("x", "y", "private_indices", "private_test", "new_devices"), _EXAMPLES)
+_REASONS["protection"] = "the steps of DP-SGD own their noise, their sampling and their clipping"
+LOSSES = "the training losses have no noise, so an algorithm must not use them"
+_DIRECT_STREAM = 2**32 - 1  # the number of no device
+
+
+def refuse(reason: str) -> NoReturn:
+    """Raise the `InputError` for code that would weaken the guarantee, and name the user's line."""
+    raise InputError(": ".join(filter(None, [locate_caller(), f"with the privacy guarantee epsilon, {reason}"])))
+
+
+class Sealed:
+    """Stand-in for the array `like`, with its shape and dtype; any other use is refused for this `reason`."""
+
+    def __init__(self, like: Any, reason: str, seal: _Seal | None = None):
+        self._like = like
+        self._reason = reason
+        self._seal = seal
+
+    def __getattr__(self, name: str) -> Any:
+        """Return what describes the format of the array."""
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._like, name) if name in ("shape", "dtype", "ndim") else self._refuse()
+
+    def __len__(self) -> int:
+        return len(self._like)
+
+    def _refuse(self, *arguments: Any, **options: Any) -> NoReturn:
+        refuse(self._reason)
+
+
+for _name in ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or", "xor"]:
+    setattr(Sealed, f"__{_name}__", Sealed._refuse)
+    setattr(Sealed, f"__r{_name}__", Sealed._refuse)
+for _name in ["lt", "le", "gt", "ge", "eq", "ne", "neg", "abs", "getitem", "iter", "array", "jax_array"]:
+    setattr(Sealed, f"__{_name}__", Sealed._refuse)
+Sealed._replace = Sealed._refuse  # type: ignore[attr-defined]
+jax.tree_util.register_pytree_node(Sealed, Sealed._refuse, Sealed._refuse)  # so that JAX's functions refuse, too
+
+
+class _Seal:
+    """The arguments of `seal_problem`, and the `stand_ins` for the private fields."""
+
+    def __init__(self, problem: Problem, key: Any, probe: Any):
+        self.problem = problem
+        self.key = key
+        self.probe = probe
+        present = {name: value for name in _REASONS if (value := getattr(problem, name)) is not None}
+        self.stand_ins: dict[str, Any] = {name: Sealed(value, _REASONS[name], self) for name, value in present.items()}
+
+
+class _SealedProblem(Problem):
+    """A problem whose private fields pass through JAX's transformations without being leaves."""
+
+    def _replace(self, **changes: Any) -> Any:
+        for name in sorted(changes.keys() & {*_REASONS, "private_counts"}):
+            refuse(f"problem.{name} cannot be replaced, because the noise is calibrated for the run's own problem")
+        return super()._replace(**changes)
+
+
+def _flatten(problem: Any) -> tuple[list[Problem], _Seal]:
+    seal = problem.x._seal
+    removed: dict[str, Any] = dict.fromkeys(seal.stand_ins)
+    return [Problem(*problem)._replace(**removed)], seal
+
+
+def _unflatten(seal: _Seal, children: Any) -> _SealedProblem:
+    return _SealedProblem(*children[0]._replace(**seal.stand_ins))
+
+
+jax.tree_util.register_pytree_node(_SealedProblem, _flatten, _unflatten)
+
+
+def hide_examples(problem: Problem, key: Any = None, probe: Any = None) -> Problem:
+    """Return a problem whose private fields are `Sealed`; `seal_problem` describes the other arguments."""
+    if isinstance(problem, _SealedProblem):
+        return problem
+    return _unflatten(_Seal(problem, key, probe), [problem])
+
+
+def seal_problem(problem: Problem, key: jax.Array | None, probe: jax.Array | None = None) -> Problem:
+    """Return the problem that an algorithm may see; without DP-SGD, this is the `problem` itself.
+
+    Args:
+      problem: the whole problem.
+      key: key of the noise and of the Poisson samples in this call of the algorithm; with `None`, it must not train.
+      probe: number that is added to the training losses, so that a trace shows what depends on them.
+    """
+    return problem if problem.protection is None else hide_examples(problem, key, probe)
+
+
+def unseal_problem(problem: Problem) -> Problem:
+    """Undo `seal_problem`; only the DP-SGD step may compute with the private arrays of the result."""
+    if not (seal := _find_seal(problem)):
+        return problem
+    private = {name: getattr(seal.problem, name) for name in (*_REASONS, "private_counts")}
+    return Problem(*problem)._replace(**private)
+
+
+def derive_noise_key(problem: Problem, key: jax.Array) -> jax.Array:
+    """Return the key of the DP-SGD steps that an algorithm starts with `key`, which only tells its calls apart.
+
+    A script that calls an algorithm itself, on a problem that is not sealed, holds all data and keys anyway.
+    """
+    seal = _find_seal(problem)
+    if not seal:
+        return jax.random.fold_in(key, _DIRECT_STREAM)
+    if seal.key is None:
+        refuse("an algorithm may train only in `init` and in `round`, where its steps are counted")
+    secret = seal.key
+    for word in jax.random.key_data(key):
+        secret = jax.random.fold_in(secret, word)
+    return secret
+
+
+def add_probe(problem: Problem, losses: jax.Array) -> jax.Array:
+    """Add the `probe` of a sealed problem, if it has one, to the training losses."""
+    seal = _find_seal(problem)
+    return losses if not seal or seal.probe is None else losses + seal.probe
+
+
+def _find_seal(problem: Problem) -> _Seal | None:
+    protection: Any = problem.protection
+    return protection._seal if isinstance(protection, Sealed) else None
