@@ -40,7 +40,7 @@ def plot(
       hue: setting that the colours show. The default is the algorithm or, in a sweep of one algorithm, the next
         setting. Here and in `x`, `style`, `col` and `where`, `model` splits a mean score by architecture.
       style: setting that the dashes show; by default, the next one that varies. Markers show any further settings.
-      col: setting whose values get a panel each.
+      col: setting whose values get a panel each; by default, the dataset if there are several and `ax` is not given.
       where: setting → its value or its values, to draw only these runs, and those that do not use the setting. The key
         `round` selects evaluations. A text such as `algorithm=dsgd,choco topology=ring` works too.
       spread: what bands and error bars show of the seeds: `ci` (the 95 % t-interval), `std`, `range` or `none`.

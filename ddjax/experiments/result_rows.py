@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from ddjax.algorithms.events import Activity
+from ddjax.algorithms.methods.algorithm import count_examples
 from ddjax.backend.sharding import to_host
 from ddjax.experiments import guarantees
 from ddjax.experiments.construction.experiment import Experiment
@@ -186,6 +187,7 @@ def _mean_count(counts: tuple[int, ...]) -> int | float:
 def build_summary(
     experiment: Experiment,
     last: Evaluation,
+    state: Any,
     seconds_compile: float,
     rows: Collection[Mapping[str, Any]],
     reference: int = 0,
@@ -195,6 +197,7 @@ def build_summary(
     Args:
       experiment: the experiment.
       last: last evaluation of the run.
+      state: state of the algorithm at that evaluation.
       seconds_compile: seconds spent compiling.
       rows: rows of `metrics.csv`, either computed in this process or read back from the file as strings.
       reference: bytes of the reference sets that devices received before the first round.
@@ -210,6 +213,7 @@ def build_summary(
         "parameters_per_device": parameters if len(parameters) > 1 else parameters[0],
         "spectral_gap": experiment.topology.spectral_gap if messages.peer else None,
         "label_skew": experiment.facts.get("label_skew"),
+        "examples_per_step": _count_examples_per_step(experiment, last.steps, state),
         **{
             name: None if value == "" else value
             for name, value in metrics_row(experiment.settings, last, reference, experiment.facts).items()
@@ -225,6 +229,21 @@ def build_summary(
         **({"privacy": budget} if (budget := guarantees.describe_privacy(experiment)) else {}),
         **({"client_privacy": budget} if (budget := guarantees.describe_client_privacy(experiment)) else {}),
     }
+
+
+def _count_examples_per_step(experiment: Experiment, steps: int, state: Any) -> float | None:
+    """Return the mean number of private examples in one of the `steps` of all devices; `None` without steps."""
+    if not steps:
+        return None
+    if "method" in experiment.settings.entry.traits:
+        return count_examples(state) / steps
+    population = experiment.population
+    sizes = to_host(experiment.problem.private_counts).astype(float)
+    if not population.batch_size:
+        return float(sizes.mean())
+    if population.local_epochs:  # the last minibatch of an epoch is smaller
+        return float(sizes.sum() / np.ceil(sizes / population.batch_size).sum())
+    return float(population.batch_size)
 
 
 def targets_reached(rows: Collection[Mapping[str, Any]], targets: list[float]) -> dict[str, dict | None]:

@@ -314,7 +314,8 @@ class Run:
 
         def summarize() -> dict[str, Any]:
             compiling = run.progress.seconds_compile
-            summary = result_rows.build_summary(run.experiment, run.evaluation, compiling, run.rows, self._reference)
+            ending = run.evaluation, run.snapshot.state
+            summary = result_rows.build_summary(run.experiment, *ending, compiling, run.rows, self._reference)
             summary |= {name: value for name, value in self._added.items() if name not in summary}
             return summary | ({"stopped_early": True} if run.evaluation.round < settings.rounds else {})
 

@@ -20,6 +20,7 @@ from ddjax.figures.workers import draw_panels
 from ddjax.reports.alone import compare_with_local
 from ddjax.reports.comparison import Comparison, compare_runs, split_names
 from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, summarize_seeds
+from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import setting_title
 from ddjax.reports.measures import report_measures
 from ddjax.reports.networks import draw_graphs
@@ -134,7 +135,7 @@ class Report:
             gives the costs of whole runs.
           spread: `std` for the standard deviation, `ci` for the half-width of the 95 % t-interval, `range` or `none`;
             by default, that of the report.
-          decimals: number of decimals; by default, one for percentages, and otherwise three significant digits.
+          decimals: number of decimals; by default, one for percentages, and otherwise about three significant digits.
           numbers: whether to return numbers instead of formatted strings. The result then has one row per table cell,
             with the columns `row`, `column`, `mean`, `spread`, `seeds`, `diverged`, `failed` and `best`. A cell is best
             if it beats every other in its column, in a t-test paired by seed at the level 0.05.
@@ -193,7 +194,38 @@ class Report:
         return {"table": self.table()} | {name: part.frame() for name, part in self._build_tables().items()}
 
     @functools.cached_property
+    def _by_dataset(self) -> dict[str, Report]:
+        """Dataset → a report on its runs alone; empty if all runs have the same dataset."""
+        sweep, request = self._sweep, self._request
+        if not has_several_datasets(sweep, sweep.cells):
+            return {}
+        targets = list_dataset_targets(sweep)
+        reports = {}
+        for dataset, runs in sweep.cells.groupby("dataset", sort=False):
+            if (runs["status"] == "done").any():
+                x = request.x if request.x and runs[request.x].nunique() > 1 else ""
+                own = sweep._replace(targets=targets.get(str(dataset), sweep.targets))
+                where = {**request.where, "dataset": [dataset]}
+                reports[str(dataset)] = Report(own, x, request.targets, where, request.spread)
+        return reports
+
+    def _place_panel(self, panel: Panel, dataset: str) -> Panel:
+        """Give a figure of one of several datasets its title, and a name with the number of that dataset."""
+        stem, dash, condition = panel.name.partition("-")
+        name = f"{stem}-dataset={[*self._by_dataset].index(dataset) + 1}{dash}{condition}"
+        return panel._replace(name=name, title=value_title("dataset", dataset))
+
+    @functools.cached_property
     def _groups(self) -> dict[str, list[Panel]]:
+        groups: dict[str, list[Panel]] = {}
+        looks: dict[str, Look] = {}
+        for dataset, report in self._by_dataset.items():
+            for heading, panels in report._groups.items():
+                groups.setdefault(heading, []).extend(
+                    _share_looks(self._place_panel(x, dataset), looks) for x in panels
+                )
+        if groups:
+            return groups
         groups = build_panels(self._sweep, self._curves, self._goals, self._request)
         against_local = [add_report_call(panel, self._sweep, self._request) for panel in self._against_local]
         return groups | {OF_DEVICES: groups.get(OF_DEVICES, []) + against_local}
@@ -238,25 +270,16 @@ class Report:
         if self._clock and (name == f"{metric}_vs_time" or (self._is_asynchronous and not name)):
             name = f"{metric}_vs_{self._clock}"
         name = name or f"{metric}_vs_rounds"
-        reports = {"": self}
-        if "dataset" in self._curves.naming:
-            reports = {
-                value_title("dataset", str(dataset)): Report(
-                    self._sweep._replace(cells=runs), spread=self._request.spread
-                )
-                for dataset, runs in cells.groupby("dataset", sort=False)
-                if (runs["status"] == "done").any()
-            }
         panels = []
         looks: dict[str, Look] = {}
-        for dataset, report in reports.items():
+        for dataset, report in (self._by_dataset or {"": self}).items():
             for panel in apply_palette(report._panels, report._sweep, report._curves, palette):
                 stem, _, condition = panel.name.partition("-")
-                if name in (stem, panel.name):
-                    title = ", ".join(filter(None, (dataset, _title_condition(cells, condition))))
-                    lines = [line._replace(look=looks.setdefault(line.label, line.look)) for line in panel.lines]
+                placed = self._place_panel(panel, dataset) if dataset else panel
+                if name in (stem, panel.name, placed.name):
+                    title = ", ".join(filter(None, (placed.title, _title_condition(cells, condition))))
                     caption = re.sub(r", (at|with) .*?, against", " against", panel.caption)  # the title says it
-                    panels.append(panel._replace(title=title, lines=lines, caption=caption))
+                    panels.append(_share_looks(panel, looks)._replace(title=title, caption=caption))
         if not panels:
             raise unknown_name_error("figure", name, {panel.name.partition("-")[0] for panel in self._panels})
         return draw_figure(panels, width) if ax is None else draw_into(ax, panels)
@@ -281,6 +304,13 @@ class Report:
             page = self._write_files(output, width, options, mirror)
         return mirror.locate(page) if mirror.url else page
 
+    def _list_leading_panels(self) -> list[Panel]:
+        if self._by_dataset:
+            reports = self._by_dataset.items()
+            return [self._place_panel(x, dataset) for dataset, report in reports for x in report._list_leading_panels()]
+        cost = self._clock if self._is_asynchronous else "bytes"
+        return choose_leading_panels(self._sweep, self._curves, self._panels, cost)
+
     def _write_files(self, output: Path, width: str | float, options: dict[str, Any], mirror: Mirror) -> Path:
         sweep, curves = self._sweep, self._curves
         comparison = self._compare(**options)
@@ -292,13 +322,12 @@ class Report:
         if graphs:
             groups[OF_DEVICES].append((add_report_call(graphs[0], sweep, self._request), graphs[1]))
         drawings = [drawn for members in groups.values() for drawn in members]
-        leading = choose_leading_panels(sweep, curves, self._panels, self._clock if self._is_asynchronous else "bytes")
         parts = self._build_tables()
         content = Page(
             title=", ".join(about["name"] for about in sweep.about),
             notes=self._notes,
             comparison=comparison,
-            leading=[panel.name for panel in leading],
+            leading=[panel.name for panel in self._list_leading_panels()],
             figures=groups,
             tables=parts,
             spread=self._table_spread,
@@ -353,6 +382,11 @@ def _previous_report_files(output: Path) -> set[str]:
     if foreign := sorted(files - report_files):
         raise InputError(f"output {str(output)!r} holds {foreign[0]!r}, which no report wrote; name a new folder")
     return files
+
+
+def _share_looks(panel: Panel, looks: dict[str, Look]) -> Panel:
+    """Give each line the look that `looks` has for its label, and add the looks of new labels."""
+    return panel._replace(lines=[line._replace(look=looks.setdefault(line.label, line.look)) for line in panel.lines])
 
 
 def _title_condition(runs: pd.DataFrame, condition: str) -> str:

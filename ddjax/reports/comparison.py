@@ -13,14 +13,16 @@ from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.panels import check_spread, measure_spread
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_unequal_work, must_be_stated
+from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import name_setting, setting_title, values_as_run
 from ddjax.reports.measures import report_measures
 from ddjax.reports.notes import describe_end, describe_hidden_causes
 from ddjax.reports.quantities import describe_column, name_column
 from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
-from ddjax.reports.targets import LACKS_EVALUATIONS, bound_cost_to_target, find_relapses, lacks_evaluations
+from ddjax.reports.targets import LACKS_EVALUATIONS, Target, bound_cost_to_target, find_relapses, lacks_evaluations
 from ddjax.reports.variables import find_variable, split_model_column
+from ddjax.reports.work import average_work, describe_work, is_unequal, measure_work
 from ddjax.settings.conditions import ABSENT, PRIVACY, is_immune, is_in_force
 from ddjax.settings.grids import LABEL
 from ddjax.settings.parameters import setting_fields
@@ -28,7 +30,7 @@ from ddjax.settings.settings import Settings, select_fields
 from ddjax.settings.titles import label_names_algorithm
 from ddjax.simulation.summaries import find_direction
 from ddjax.sweeps.statistics import confidence_interval
-from ddjax.text.phrases import format_count
+from ddjax.text.phrases import format_count, join_with_and
 
 SPREADS = {
     "std": "mean ± standard deviation",
@@ -39,6 +41,7 @@ SPREADS = {
 ABOUT_BOLD = "Bold marks a row that beats every other in its column (t-test paired by seed, p < 0.05)."
 _CONDITIONS = [name for name, field in setting_fields(Settings).items() if field.section in ("Data", "Privacy")]
 _NEVER_REPEATED = select_fields(lambda field: field.absence or field.blank_is_value)
+_MOST_DECIMALS = 12
 _COLUMN_WIDTH = 52  # characters that fit into one column of a two-column page
 
 
@@ -151,7 +154,7 @@ class _Metric(NamedTuple):
     heading: str
     when: str
     sign: int
-    target: float | None = None
+    target: Target | None = None
 
 
 def compare_runs(
@@ -167,21 +170,21 @@ def compare_runs(
 ) -> Comparison:
     """Arrange the runs of a sweep in a table; see `Report.table` for the arguments."""
     check_spread(spread)
-    if decimals is not None and not 0 <= decimals <= 12:
-        raise InputError(f"decimals must lie between 0 and 12, got {decimals}")
+    if decimals is not None and not 0 <= decimals <= _MOST_DECIMALS:
+        raise InputError(f"decimals must lie between 0 and {_MOST_DECIMALS}, got {decimals}")
     measured = _measure_runs(sweep, metric, target)
     if higher_is_better is not None:
         measured = measured._replace(sign=1 if higher_is_better else -1)
-    quantity, target = measured.heading, measured.target
+    quantity, goal = measured.heading, measured.target
     runs = curves.cells.filter([*sweep.names, TITLE, RULE_TITLE]).assign(
         status=curves.cells["status"], value=measured.values
     )
     runs["lacking"] = (runs["status"] == "done") & ~runs.index.isin(measured.values.index)
     is_traffic = measured.column.startswith(("megabytes", "bytes_")) and measured.sign < 0
     runs["silent"] = is_traffic & (curves.cells["megabytes"] == 0)
-    relapses = find_relapses(sweep, target) if target else pd.DataFrame(columns=["fell", "ended"], dtype=bool)
+    relapses = pd.DataFrame(columns=["fell", "ended"], dtype=bool) if goal is None else find_relapses(sweep, goal)
     runs = runs.join(relapses.reindex(runs.index, fill_value=False))
-    bounds = bound_cost_to_target(sweep, measured.column, target) if target else None
+    bounds = None if goal is None else bound_cost_to_target(sweep, measured.column, goal)
     runs["at_best"] = runs["value"] if bounds is None else bounds["least"]
     row_names, column_names = _choose_axes(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
@@ -189,19 +192,23 @@ def compare_runs(
     runs["row"] = _title_rows(runs, row_names)
     cells = []
     lacking = set()
+    work = measure_work(sweep)
+    comparisons = []
     for column, members in _split_columns(sweep, runs, column_names, quantity):
         groups = dict(list(members.groupby("row", sort=False)))
         lacking |= {(row, column) for row, group in groups.items() if group["lacking"].any()}
         rivals = {row: group for row, group in groups.items() if not group[["lacking", "silent"]].any(axis=None)}
         scores = {row: measured.sign * group.set_index("seed")[["value", "at_best"]] for row, group in rivals.items()}
-        best = _find_best(scores) if measured.sign else None
+        comparisons.append(average_work(work, {str(row): group.index for row, group in groups.items()}))
+        is_ranked = not (has_several_datasets(sweep, members) or _favors_more_work(sweep, measured, comparisons[-1]))
+        best = _find_best(scores) if measured.sign and is_ranked else None
         for row, group in groups.items():
             is_best = row == best and not group["ended"].any()
-            cells.append({"row": row, "column": column, **_summarize_cell(group, spread, target), "best": is_best})
+            summary = _summarize_cell(group, spread, goal is not None)
+            cells.append({"row": row, "column": column, **summary, "best": is_best})
     numbers = pd.DataFrame(cells)
-    if decimals is None:
-        decimals = _choose_decimals(quantity, numbers["mean"])
-    texts = {(cell["row"], cell["column"]): _format_cell(cell, decimals) for cell in cells}
+    places = _choose_decimals(quantity, numbers["mean"]) if decimals is None else [decimals] * len(cells)
+    texts = {(cell["row"], cell["column"]): _format_cell(cell, n) for cell, n in zip(cells, places, strict=True)}
     missed = {key for key, text in texts.items() if text == "–"} - lacking
     reason = "had no such clock" if quantity.startswith("Simulated") else "lack this metric"
     marks = []
@@ -225,29 +232,42 @@ def compare_runs(
     )
     conditions = describe_hidden_causes(sweep, runs, [*row_names, *column_names])
     caption = _write_caption(sweep, numbers, f"{quantity} {measured.when}".strip(), spread)
-    return Comparison(numbers, table, " ".join([caption, *marks, *conditions]))
+    return Comparison(numbers, table, " ".join([caption, *marks, *describe_work(comparisons), *conditions]))
 
 
-def _summarize_cell(runs: pd.DataFrame, spread: str, target: float | None) -> dict[str, Any]:
+def _favors_more_work(sweep: ResultTable, measured: _Metric, work: pd.DataFrame) -> bool:
+    """Return whether a row could lead only because its rounds have more work; bytes and time are costs of their own."""
+    if measured.column == "round":
+        return is_unequal(work)
+    is_cost = measured.column.startswith(("megabytes", "bytes_", *simulated_cost_labels(sweep.evaluations)))
+    return not is_cost and is_unequal(work, in_total=True)
+
+
+def _summarize_cell(runs: pd.DataFrame, spread: str, has_target: bool) -> dict[str, Any]:
     done = runs.loc[runs["status"] == "done", "value"].to_numpy(float)
     mean, half = measure_spread(done, spread)
     cell = {"mean": mean, "spread": half}
     if spread == "range":
         cell |= {"least": min(done, default=math.nan), "most": max(done, default=math.nan)}
-    if target:
+    if has_target:
         cell["fell_below"] = int(runs["fell"].sum())
     cell["seeds"] = len(done)
     return cell | {status: int((runs["status"] == status).sum()) for status in ("diverged", "failed")}
 
 
-def _choose_decimals(quantity: str, means: pd.Series) -> int:
-    """Return one decimal for percentages, and otherwise enough to give a typical mean three significant digits."""
+def _choose_decimals(quantity: str, means: pd.Series) -> list[int]:
+    """Return the decimals of each mean.
+
+    Percentages have one. Otherwise, a typical mean gets three significant digits, and every mean at least two.
+    """
     if "(%)" in quantity:
-        return 1
-    typical = means.abs().median()
-    if typical > 0:
-        return max(0, 2 - math.floor(math.log10(typical)))
-    return 0
+        return [1] * len(means)
+
+    def count_decimals(number: float, digits: int) -> int:
+        return max(0, digits - 1 - math.floor(math.log10(number))) if 0 < number < math.inf else 0
+
+    common = count_decimals(means.abs().median(), 3)
+    return [max(common, min(count_decimals(mean, 2), _MOST_DECIMALS)) for mean in means.abs()]
 
 
 def _measure_runs(sweep: ResultTable, metric: str, target: float | None) -> _Metric:
@@ -260,7 +280,7 @@ def _measure_runs(sweep: ResultTable, metric: str, target: float | None) -> _Met
     if target is not None and (metric not in costs or sweep.metric != "accuracy" or not 0 < target <= 1):
         raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
     if metric in costs:
-        return _measure_cost(sweep, *costs[metric], target or max(sweep.targets, default=None))
+        return _measure_cost(sweep, *costs[metric], target or _find_highest_target(sweep))
     measures = report_measures(sweep.metric, sweep.measured, sweep.own_scores)
     metric = f"{metric}_mean" if metric in sweep.own_scores else metric
     column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
@@ -288,7 +308,23 @@ def _find_sign(sweep: ResultTable, column: str) -> int:
     return -1 if column in simulated_cost_labels(sweep.evaluations) else find_direction(column) or 0
 
 
-def _measure_cost(sweep: ResultTable, column: str, name: str, target: float | None) -> _Metric:
+def _find_highest_target(sweep: ResultTable) -> Target | None:
+    highest = max(sweep.targets, default=None)
+    by_dataset = {dataset: max(targets) for dataset, targets in list_dataset_targets(sweep).items()}
+    if len({*by_dataset.values()}) < 2:
+        return highest
+    return sweep.cells["dataset"].map(lambda dataset: by_dataset.get(dataset, highest))
+
+
+def _describe_target(sweep: ResultTable, target: Target) -> str:
+    if not isinstance(target, pd.Series):
+        return f"{100 * target:g} %"
+    runs = sweep.cells
+    by_dataset = target.groupby(runs["dataset"], sort=False).first()
+    return join_with_and([f"{100 * x:g} % on {setting_title(runs, 'dataset', str(d))}" for d, x in by_dataset.items()])
+
+
+def _measure_cost(sweep: ResultTable, column: str, name: str, target: Target | None) -> _Metric:
     rows = sweep.evaluations
     totals = rows.groupby("cell")[column].last().dropna()
     end = describe_end(sweep, sweep.cells)
@@ -298,7 +334,7 @@ def _measure_cost(sweep: ResultTable, column: str, name: str, target: float | No
     if lacks_evaluations(sweep):
         raise InputError(f"{LACKS_EVALUATIONS.lower()}; give all rows of each run")
     first = bound_cost_to_target(sweep, column, target)["most"]
-    when = f"until the {sweep.measured} first reaches {100 * target:g} %"
+    when = f"until the {sweep.measured} first reaches {_describe_target(sweep, target)}"
     return _Metric(column, first.reindex(totals.index), name, when if is_whole else f"{when}, up to {end}", -1, target)
 
 

@@ -11,6 +11,7 @@ from ddjax.errors import InputError
 from ddjax.figures.looks import Look, assign_looks, join_rule, separate_dashes
 from ddjax.figures.panels import measure_spread
 from ddjax.reports.curve_labels import LEADING, label_curves, mark_missing_conditions
+from ddjax.reports.datasets import list_dataset_settings
 from ddjax.reports.labels import short_title
 from ddjax.reports.read import NUMBERS, VERSION, ResultTable
 from ddjax.reports.variables import has_blank_value
@@ -184,7 +185,8 @@ def find_curves(results: ResultTable, x: str = "") -> Curves:
         # If each grid has its own values of a setting, columns by that setting would be mostly empty.
         grids = [name for name in ("algorithm", LABEL) if name in results.names]
         free = [name for name in free if _has_common_values(runs, name, grids)]
-        x = "devices" if "devices" in numeric else next(iter(free), "")
+        has_counts = "devices" in numeric and "devices" not in list_dataset_settings(results, runs)
+        x = "devices" if has_counts else next(iter(free), "")
     runs = runs.assign(x=axes[x] if x else math.nan, panel=None)
     return _add_looks(results, _group_runs(results, runs, x, [x] if x else []))
 
@@ -245,8 +247,10 @@ def _group_runs(
     keys = [*naming, runs["x"].isna(), runs["panel"].isna().rename("is_everywhere")]
     runs["curve"] = runs.groupby(keys, sort=False).ngroup()
     labelled = naming if "algorithm" in (*naming, *axes) else ["algorithm", *naming]
-    labelled = [*labelled, *_list_confounders(results, runs, [*labelled, *axes])]
-    labelled += [name for name in list_unequal_work(results, runs) if name not in (*labelled, *axes)]
+    implied = list_dataset_settings(results, runs)
+    further = [*_list_confounders(results, runs, [*labelled, *axes]), *list_unequal_work(results, runs)]
+    further = [name for name in dict.fromkeys(further) if name not in (*labelled, *axes, *implied)]
+    labelled = [*labelled, *(name for name in further if is_determined_by(runs, name, ["curve"]))]
     labelled += [name for name in list_formula_flags(results, runs) if name not in (*labelled, *axes)]
     parts = label_curves(_pick_first_runs(runs), labelled)
     mark_missing_conditions(results, runs, parts, naming, {"x": x, "panel": col})
@@ -266,6 +270,8 @@ def _choose_naming(
     has_labels = LABEL in results.names and runs[LABEL].any()
     naming = [name for name in ("algorithm", LABEL) if (name in varying or has_labels) and name not in axes]
     naming += [name for name in dict.fromkeys(chosen) if name not in naming]
+    if "dataset" in varying and "dataset" not in (*axes, *naming):  # no model or device count may stand for it
+        naming.append("dataset")
     stated = [name for name in varying if must_be_stated(results.cells, name)]
     for name in _order_flags(runs, varying, stated):
         causes = ["panel", *places, *(() if name in stated else naming)]

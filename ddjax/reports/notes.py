@@ -8,6 +8,7 @@ import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.reports.curves import SKEW, Curves, is_determined_by, list_differing, list_formula_flags
+from ddjax.reports.datasets import has_several_datasets, list_dataset_settings
 from ddjax.reports.decided import AS_DECIDED, AUTO, show_decided
 from ddjax.reports.labels import name_setting, privacy_in_force, setting_title, short_title, values_as_run
 from ddjax.reports.measures import report_measures
@@ -31,9 +32,10 @@ def describe_hidden_causes(results: ResultTable, runs: pd.DataFrame, stated: Seq
     return [
         *_describe_conditions(results, runs, stated),
         *_describe_withheld_training(results, runs),
+        *_describe_datasets(results, runs, stated),
         *_describe_differences(results, runs, stated),
         *_describe_automatic_values(runs, stated),
-        *_describe_label_skew(runs, stated),
+        *_describe_label_skew(results, runs, stated),
         *_describe_mixed_seeds(results, runs),
         *_describe_formulas(results, runs, stated),
         *_describe_weight_rules(runs),
@@ -98,11 +100,42 @@ def _describe_withheld_training(results: ResultTable, runs: pd.DataFrame) -> lis
     return sentences
 
 
-def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
+def _list_unstated(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> tuple[pd.DataFrame, list[str]]:
+    """Return the runs with the decided values of the settings that are not `stated`, and those of these that differ."""
     runs = show_decided(runs, [name for name in results.names if name not in stated])
     # Unlike another setting that only some algorithms have, a condition such as compression sets them apart.
     imposed = [name for name in ABSENT if any(runs.get(AS_DECIDED.format(name), ())) and runs[name].nunique() > 1]
-    names = [name for name in dict.fromkeys([*list_differing(results, runs), *imposed]) if name not in stated]
+    return runs, [name for name in dict.fromkeys([*list_differing(results, runs), *imposed]) if name not in stated]
+
+
+def _describe_datasets(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
+    """Give the settings that only follow the dataset, once for each dataset."""
+    if not (implied := list_dataset_settings(results, runs)):
+        return []
+    runs, names = _list_unstated(results, runs, stated)
+    sentences = []
+    for dataset, members in runs.groupby("dataset", sort=False):
+        values = {name: members[name].max() for name in names if name in implied}  # any other value is blank
+        texts = [f"{name_setting(name)} = {_format_briefly(runs, name, x)}" for name, x in values.items() if x]
+        if texts:
+            sentences.append(f"The runs on {setting_title(runs, 'dataset', str(dataset))} have {join_with_and(texts)}.")
+    return sentences
+
+
+def _describe_differences(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
+    implied = list_dataset_settings(results, runs)
+    runs, names = _list_unstated(results, runs, stated)
+    return _list_differences(runs, [name for name in names if name not in implied], stated)
+
+
+def describe_changes_along(results: ResultTable, curves: Curves) -> list[str]:
+    """Return a sentence on the settings that change along a curve, besides the one on the x axis."""
+    runs, names = _list_unstated(results, results.cells.loc[curves.cells.index], curves.stated)
+    changing = runs[names].groupby([curves.cells["curve"], runs["seed"]]).nunique().max() > 1
+    return _list_differences(runs, [name for name in names if changing[name]], curves.stated)
+
+
+def _list_differences(runs: pd.DataFrame, names: Sequence[str], stated: Sequence[str]) -> list[str]:
     texts = [name_setting(name) for name in names]
     if len(names) <= _MOST_DETAILED:
         pairs = zip(texts, (_list_values(runs, name, stated) for name in names), strict=True)
@@ -122,16 +155,24 @@ def _describe_automatic_values(runs: pd.DataFrame, stated: Sequence[str]) -> lis
     return sentences
 
 
-def _describe_label_skew(runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
-    """Give the label skew at both ends of the setting along which it varies most, if it varies much."""
-    runs = runs[runs[SKEW].notna()] if SKEW in runs else runs[:0]
-    means = {name: runs.groupby(name)[SKEW].mean() for name in stated if len(runs) and name in {*runs} - {SKEW, "seed"}}
-    name = max(means, key=lambda name: np.ptp(means[name]), default="")
-    if not name or np.ptp(means[name]) < _NOTABLE_SKEW:
+def _describe_label_skew(results: ResultTable, runs: pd.DataFrame, stated: Sequence[str]) -> list[str]:
+    """Give the label skew at both ends of the setting along which it varies most on a dataset, if it varies much."""
+    if SKEW not in runs or runs[SKEW].isna().all():
         return []
-    ends = means[name].idxmin(), means[name].idxmax()
-    least, most = (f"{100 * means[name][end]:.0f} % with {setting_title(runs, name, str(end))}" for end in ends)
-    return [f"On average, the largest class of a device has {least}, and {most}."]
+    runs = runs[runs[SKEW].notna()]
+    parts = {"On average": runs}
+    if has_several_datasets(results, runs):
+        datasets = runs.groupby("dataset", sort=False)
+        parts = {f"On {setting_title(runs, 'dataset', str(name))}": members for name, members in datasets}
+    sentences = []
+    for opening, part in parts.items():
+        means = {name: part.groupby(name)[SKEW].mean() for name in stated if name in {*part} - {SKEW, "seed"}}
+        name = max(means, key=lambda name: np.ptp(means[name]), default="")
+        if name and np.ptp(means[name]) >= _NOTABLE_SKEW:
+            ends = means[name].idxmin(), means[name].idxmax()
+            least, most = (f"{100 * means[name][end]:.0f} % with {setting_title(runs, name, str(end))}" for end in ends)
+            sentences.append(f"{opening}, the largest class of a device has {least}, and {most}.")
+    return sentences
 
 
 def _describe_mixed_seeds(results: ResultTable, runs: pd.DataFrame) -> list[str]:
@@ -165,14 +206,18 @@ def _list_values(runs: pd.DataFrame, name: str, stated: Sequence[str]) -> str:
         return f"between {_round_number(numbers.min())} and {_round_number(numbers.max())}"
     texts = []
     for value, members in runs.groupby(name, sort=False):
-        is_fraction = pd.to_numeric(value, errors="coerce") % 1 > 0
-        text = short_title(runs, name, _round_number(float(value)) if is_fraction else value)
+        text = _format_briefly(runs, name, str(value))
         titles = [
             ", ".join(setting_title(runs, cause, row[cause]) for cause in causes if row[cause])
             for row in members[causes].drop_duplicates().to_dict("records")
         ]
         texts.append(f"{text} for {join_with_and(titles)}" if any(titles) else text)
     return ("; " if causes else ", ").join(texts)
+
+
+def _format_briefly(runs: pd.DataFrame, name: str, value: str) -> str:
+    is_fraction = pd.to_numeric(value, errors="coerce") % 1 > 0
+    return short_title(runs, name, _round_number(float(value)) if is_fraction else value)
 
 
 def _round_number(number: float) -> str:

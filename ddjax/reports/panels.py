@@ -14,12 +14,13 @@ from ddjax.learning import TASKS
 from ddjax.reports.curves import Curves
 from ddjax.reports.labels import describe_tick
 from ddjax.reports.measures import report_measures
-from ddjax.reports.notes import describe_end
+from ddjax.reports.notes import describe_changes_along, describe_end
 from ddjax.reports.quantities import HOST_TIME, describe_column
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.targets import trace_traffic_to_target
 from ddjax.reports.tracing import describe_setting_axis, name_line, trace_final_values, trace_progress
 from ddjax.reports.variables import has_blank_value
+from ddjax.reports.work import describe_work_of_curves
 from ddjax.settings.fields import FLAG_NAMES
 from ddjax.text.phrases import format_count
 
@@ -45,12 +46,13 @@ class ReportOptions(NamedTuple):
 
 
 class _Slice(NamedTuple):
-    """The runs at one place of the x axis, with the end of their files' names, their `words` and their `where`."""
+    """The runs at one place of the x axis, with the end of their files' names, `words`, `where` and `notes`."""
 
     runs: pd.DataFrame
     suffix: str
     words: str
     where: dict[str, list[str]]
+    notes: list[str]
 
 
 def describe_seeds(table: pd.DataFrame) -> str:
@@ -124,17 +126,19 @@ def _slice_runs(results: ResultTable, curves: Curves) -> list[_Slice]:
         values = [*filter(None, texts.unique())]
         if has_blank_value(results.cells, x)[members.index].any():
             values.append("none")
-        slices.append(_Slice(members, f"-{x}={tick:g}", describe_tick(runs, x, tick), {x: values}))
-    return slices or [_Slice(runs, "", "", {})]
+        notes = describe_work_of_curves(results, curves, members)
+        slices.append(_Slice(members, f"-{x}={tick:g}", describe_tick(runs, x, tick), {x: values}, notes))
+    return slices or [_Slice(runs, "", "", {}, describe_work_of_curves(results, curves, runs))]
 
 
 def _trace_final_measures(results: ResultTable, curves: Curves, request: ReportOptions) -> Iterator[Panel]:
     x = describe_setting_axis(curves)
+    notes = describe_work_of_curves(results, curves, curves.cells) + describe_changes_along(results, curves)
     for name in report_measures(results.metric, own_scores=results.own_scores):
         if curves.cells[name].isna().all():
             continue
         panel = trace_final_values(results, curves, curves.cells, x, describe_column(results, name), request.spread)
-        panel = panel._replace(name=f"{name}_vs_{curves.x or 'curves'}")
+        panel = panel._replace(name=f"{name}_vs_{curves.x or 'curves'}", caption=" ".join([panel.caption, *notes]))
         if curves.x:
             yield panel._replace(call=_format_plot_call(results, curves, request, curves.x, name, {}))
         else:
@@ -157,7 +161,7 @@ def _trace_slice(results: ResultTable, curves: Curves, part: _Slice, x: str, y: 
     panel = trace_progress(results, curves, part.runs, *axes, request.spread, part.words)
     name = {"round": "rounds", "megabytes": "bytes"}.get(x, x)
     call = _format_plot_call(results, curves, request, "traffic" if x == "megabytes" else x, y, part.where)
-    return panel._replace(name=f"{y}_vs_{name}{part.suffix}", call=call)
+    return panel._replace(name=f"{y}_vs_{name}{part.suffix}", call=call, caption=" ".join([panel.caption, *part.notes]))
 
 
 def _trace_devices(results: ResultTable, curves: Curves, part: _Slice, request: ReportOptions) -> Panel:

@@ -11,6 +11,7 @@ from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.line_figure import PaperFigure, draw_figure, draw_into
 from ddjax.figures.panels import check_spread
 from ddjax.reports.curves import GAP, PROPERTIES, SKEW, Curves, arrange_curves
+from ddjax.reports.datasets import has_several_datasets
 from ddjax.reports.labels import setting_title
 from ddjax.reports.notes import (
     describe_hidden_causes,
@@ -26,6 +27,7 @@ from ddjax.reports.study import Study
 from ddjax.reports.study_table import read_study
 from ddjax.reports.tracing import describe_setting_axis, trace_final_values, trace_progress
 from ddjax.reports.variables import MODEL, find_variable, parse_where, promote_to_settings, select_runs, split_by_model
+from ddjax.reports.work import describe_work_of_curves
 from ddjax.settings.fields import FLAG_NAMES, stored_name
 from ddjax.storage.mirror import download_folder
 from ddjax.sweeps.stored_plan import read_plan
@@ -89,6 +91,8 @@ def plot_results(
     roles = {"hue": hue, "style": style, "col": col}
     hue, style, col = (name and find_variable(results, name, f"setting for {role}") for role, name in roles.items())
     _check_roles(x, col)
+    if has_several_datasets(results, results.cells) and ax is None and "dataset" not in (x, hue, style):
+        col = col or ("dataset" if results.cells["dataset"].nunique() <= _MOST_PANELS else "")
     is_progress = x not in PROPERTIES and x not in results.names
     if is_progress and y not in results.evaluations:
         raise InputError(f"{y} has one value for each run, so x must be a setting")
@@ -108,7 +112,8 @@ def plot_results(
     ]
     if all(panel.is_empty for panel in panels):
         raise InputError(f"no run has a value of {y} that the axes can show")
-    notes = describe_hidden_causes(results, curves.cells, [*curves.stated])
+    notes = describe_work_of_curves(results, curves, curves.cells)
+    notes += describe_hidden_causes(results, curves.cells, [*curves.stated])
     notes += describe_redrawn_data(results) + describe_shrinking_data(results, curves)
     notes += ["Hyperparameters were selected on validation data."] if results.picked else []
     notes += describe_run_warnings(results, curves, for_caption=True)

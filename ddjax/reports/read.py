@@ -1,5 +1,6 @@
 """The one table of results from which all tables and figures of a report are made."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -298,9 +299,23 @@ def _number_versions(sweeps: list[ResultTable]) -> dict[str, dict[tuple[int, str
     return versions
 
 
+def _is_model_per_dataset(key: str, numbers: Mapping[tuple[int, str], int], sweeps: Sequence[ResultTable]) -> bool:
+    """Return whether an input is a model with one version on each dataset, such as a class for each input width."""
+    versions: dict[str, set[int]] = {}
+    for place, sweep in enumerate(sweeps):
+        for dataset, models, inputs in sweep.cells.reindex(columns=["dataset", "models", _INPUTS]).to_numpy():
+            if key not in inputs:
+                continue
+            if key not in re.split("[+:]", str(models)):
+                return False
+            versions.setdefault(dataset, set()).add(numbers[place, inputs[key]])
+    return all(len(of_dataset) == 1 for of_dataset in versions.values())
+
+
 def _tell_versions_apart(sweeps: list[ResultTable]) -> list[ResultTable]:
     """If the runs read several versions of an input, give each run the flag `VERSION`, and a name that includes it."""
     changed = {key: numbers for key, numbers in _number_versions(sweeps).items() if max(numbers.values()) > 1}
+    changed = {key: numbers for key, numbers in changed.items() if not _is_model_per_dataset(key, numbers, sweeps)}
     short = {key: Path(key).name if len({Path(k).name for k in changed}) == len(changed) else key for key in changed}
     notes = tuple(
         f"the runs used {max(numbers.values())} different versions of {key!r}, which are numbered in the order of the "

@@ -15,6 +15,7 @@ from ddjax.figures.panels import Line, Panel, average_seeds, describe_spread
 from ddjax.reports.read import ResultTable
 from ddjax.reports.study_table import tabulate_study
 from ddjax.reports.tables import Table
+from ddjax.reports.work import average_work, describe_work, measure_work
 from ddjax.settings.titles import label_title, legend_title
 from ddjax.studies.curves import Curve
 from ddjax.studies.figures import choose_label_looks
@@ -85,6 +86,14 @@ class Study:
         unfitted = {"curves": [{"seeds": curve.cells, "slopes": {}} for curve in self._curves]}
         return tabulate_study(self.runs, pd.concat(tables, ignore_index=True).astype(float), self._summary or unfitted)
 
+    def _describe_work(self) -> list[str]:
+        """State the gradients and examples of the rows of `table`, if they differ."""
+        work = measure_work(self._tabulate()).rename(index=int)
+        columns: dict[str, dict[str, pd.Index]] = {}
+        for head, label, runs in self._table.split_rows(self.runs, self._find_first_varied(CONDITIONS)):
+            columns.setdefault(head, {})[label_title(label)] = runs.index
+        return describe_work(average_work(work, rows) for rows in columns.values())
+
     def _check_cost(self, cost: str) -> str:
         if (cost := cost or self._settings.cost) not in COSTS:
             raise unknown_name_error("cost", cost, COSTS)
@@ -145,7 +154,7 @@ class Study:
             rows.append([legend_title(str(label)), *((text, math.nan) for text in row)])
             if rates := slopes.get(str(label)):
                 rows.append(["slope", *((rates.get(name, ""), math.nan) for name in table.columns)])
-        comment = "; ".join([self._describe_table(cost), *self._table.exemptions])
+        comment = "; ".join([self._describe_table(cost), *self._table.exemptions, *self._describe_work()])
         head = ["algorithm", *(ERRORS.get(name, name) for name in table.columns)]
         tabular = _EXPONENT.sub(lambda match: rf"${{}}\times 10^{{{int(match[1])}}}$", Table(head, rows).latex())
         return f"% {comment}\n{tabular}"
@@ -216,6 +225,7 @@ class Study:
         ticks = np.unique(np.concatenate([line.x for line in lines])) if against == "devices" else None
         spread = describe_spread("ci", [len(series.rows) for series in curves], "bars")
         caption = f"{title.capitalize()} against the {CONDITIONS[against][0]}. {spread}"
+        caption = " ".join([caption, *self._describe_work()])
         return draw_figure([Panel("", (CONDITIONS[against][0], title), lines, caption, "xy", ticks, "bars")], width)
 
     def figure(
@@ -269,7 +279,7 @@ class Study:
         if not lines:
             raise InputError(f"no run of this study has a positive {error}; it may need a known optimum")
         spread = describe_spread("none", [len(curve.cells) for curve in self._curves], "bands", is_geometric=True)
-        caption = f"{ERRORS[error].capitalize()} against {COSTS[cost]}. {spread}"
+        caption = " ".join([f"{ERRORS[error].capitalize()} against {COSTS[cost]}. {spread}", *self._describe_work()])
         target = self._settings.target_error if error == self._settings.error else 0
         panel = Panel("", (COSTS[cost], ERRORS[error]), [], caption, "y" if is_linear else "xy", target=target or None)
         return draw_figure(
@@ -295,7 +305,7 @@ class Study:
         lines = [f"{self._describe_table('')}:", self.table().to_string()]
         if "±" in lines[1]:
             lines.append("each entry is the mean over the seeds ± half of its 95 % t-interval")
-        lines += [f"note: {text}" for text in self._table.exemptions]
+        lines += [f"note: {text}" for text in (*self._table.exemptions, *self._describe_work())]
         lines += self._describe_exponents()
         lines += [
             f"note: {series.label}: there is no exponent against {title}, because the runs also differ in "

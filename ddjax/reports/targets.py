@@ -11,6 +11,7 @@ from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.tracing import describe_setting_axis, trace_final_values
 from ddjax.settings.titles import legend_title
 
+type Target = float | pd.Series  # one accuracy, or run → its own
 LACKS_EVALUATIONS = "The cost of reaching a target is unknown, because earlier evaluations were filtered out"
 
 
@@ -27,17 +28,22 @@ def lacks_evaluations(results: ResultTable) -> bool:
     return bool((gaps > rows["cell"].map(periods)).any())
 
 
-def find_relapses(results: ResultTable, target: float) -> pd.DataFrame:
+def _is_at_target(results: ResultTable, target: Target) -> np.ndarray:
+    rows = results.evaluations
+    return (rows["accuracy"] >= (rows["cell"].map(target) if isinstance(target, pd.Series) else target)).to_numpy()
+
+
+def find_relapses(results: ResultTable, target: Target) -> pd.DataFrame:
     """Return, for each run that has reached the target, whether it `fell` below it later, and whether it `ended` so."""
     runs = results.evaluations["cell"].to_numpy()
-    is_above = pd.Series(results.evaluations["accuracy"].to_numpy() >= target)
+    is_above = pd.Series(_is_at_target(results, target))
     has_reached = is_above.groupby(runs).cummax()
     is_below_again = (has_reached & ~is_above).groupby(runs)
     relapses = pd.DataFrame({"fell": is_below_again.any(), "ended": is_below_again.last()})
     return relapses[has_reached.groupby(runs).last()]
 
 
-def bound_cost_to_target(results: ResultTable, column: str, target: float) -> pd.DataFrame:
+def bound_cost_to_target(results: ResultTable, column: str, target: Target) -> pd.DataFrame:
     """Return the `least` and the `most` that reaching the target has cost, for each run that has reached it.
 
     The most is the `column` of the first evaluation at the target. The run may have reached the target one round after
@@ -50,7 +56,7 @@ def bound_cost_to_target(results: ResultTable, column: str, target: float) -> pd
     least = (previous[column] + (column == "round")).where(gaps > 1)
     is_first = (previous["round"] == 0) & (gaps > 1)
     bounds = pd.DataFrame({"least": least.fillna(rows[column]), "most": rows[column], "is_first": is_first})
-    return bounds.assign(cell=rows["cell"])[rows["accuracy"] >= target].groupby("cell").first()
+    return bounds.assign(cell=rows["cell"])[_is_at_target(results, target)].groupby("cell").first()
 
 
 def trace_traffic_to_target(results: ResultTable, curves: Curves, target: float, spread: str) -> Panel:

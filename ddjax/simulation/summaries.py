@@ -28,7 +28,7 @@ _DIRECTIONS = {
     rf"(ensemble_)?(mse|test_loss|perplexity|staleness){_STATISTIC}|({'|'.join(TASKS)})_std": -1,
     r"(distillation_)?loss|disagreement|attack_success_rate|audit_(advantage|auc|epsilon)(_low|_high)?": -1,
     r"bytes_(sent|received|link)_(total|per_device|max|server)|bytes_reference|megabytes|device_steps": -1,
-    "spectral_gap": 0,
+    "spectral_gap|examples_per_step": 0,
 }
 
 

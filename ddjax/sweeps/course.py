@@ -103,9 +103,10 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
 
 
 def check_comparison(runs: Sequence[SweepRun], stored: StoredPlan) -> None:
-    """Refuse runs whose defaults make them unequal, unless they continue a `stored` sweep of an earlier release."""
-    if KEPT not in stored.content:
-        check_equal_work(select_work(run.settings.list_used().decisions) for run in _keep_first_seeds(runs))
+    """Refuse runs whose defaults make them unequal, unless they continue a `stored` sweep, which may be older."""
+    configurations = _keep_first_seeds(runs)
+    if KEPT not in stored.content and any(run.name not in stored.runs for run in configurations):
+        check_equal_work(select_work(run.settings.list_used().decisions) for run in configurations)
 
 
 def _keep_first_seeds(runs: Sequence[SweepRun]) -> list[SweepRun]:

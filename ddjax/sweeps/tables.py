@@ -30,7 +30,8 @@ _TYPES = {int: "Int64", float: "Float64", str: "string", bool: "boolean", object
 
 # Columns that name, joined by `+`, the settings of a run whose values follow from its other settings.
 AUTOMATIC, FIXED = "automatic_settings", "fixed_settings"
-PROPERTY_COLUMNS = "spectral_gap", "label_skew"  # which are constant in a run, and come from its summary
+# These are constant in a run, and come from its summary.
+PROPERTY_COLUMNS = "spectral_gap", "label_skew", "examples_per_step"
 _CHUNK = 20_000  # rows that are formatted at a time
 _END = "\x03"  # marks the end of a row, because a setting may contain a line break
 Poll = Callable[[], None]  # is called often during long work, and raises an exception to end it

@@ -440,5 +440,6 @@ class RunCollector(Callback):
             if last is run.evaluation
             else [*run.rows, result_rows.metrics_row(experiment.settings, last, reference, experiment.facts)]
         )
-        summary = result_rows.build_summary(experiment, last, run.progress.seconds_compile, rows, reference)
+        compiling = run.progress.seconds_compile
+        summary = result_rows.build_summary(experiment, last, run.snapshot.state, compiling, rows, reference)
         self.on_end(dataclasses.replace(run, evaluation=last, rows=rows, summary=summary | {"interrupted": True}))

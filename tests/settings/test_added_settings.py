@@ -21,6 +21,7 @@ from ddjax.settings import extensions
 from ddjax.settings.extensions import include_files
 from ddjax.settings.parameters import ADDED_SETTINGS
 from ddjax.sweeps.plan import hashed_run_name, sweep_fields
+from ddjax.sweeps.tables import PROPERTY_COLUMNS
 
 FILE = """
 import jax
@@ -214,9 +215,7 @@ def test_a_sweep_has_the_column_and_its_report_needs_no_file(sketched):
     losses = table[table["round"] == 2].set_index("pull")["loss"]
     assert losses.loc[[0.1, 3]].tolist() == losses[losses.index.isna()].tolist()
     assert losses.nunique() == 2
-    assert not [
-        name for name in {*table.columns} - sweep_fields().keys() - {"spectral_gap", "label_skew"} if not refuses(name)
-    ]
+    assert not [name for name in {*table.columns} - sweep_fields().keys() - {*PROPERTY_COLUMNS} if not refuses(name)]
     forget()
     assert report.main(["report", "sweep"]) == 0
     assert "pull = 3" in next(Path("sweep").rglob("*.html")).read_text("utf-8")

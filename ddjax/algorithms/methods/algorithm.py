@@ -19,6 +19,7 @@ from ddjax.algorithms.methods.layout import Layout
 from ddjax.algorithms.methods.operations import Operations, Plan, promote_dtypes
 from ddjax.algorithms.methods.oracle import ModelOracle, Sampling, describe_sampling, insert_parameters
 from ddjax.backend.mistakes import explain_mistakes, locate_function, restore_rank_promotion
+from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.learning.draws import count_from_fraction
@@ -150,7 +151,7 @@ def find_outline(algorithm: Algorithm, problem: Problem) -> Outline | None:
 
 def count_examples(state: State) -> int:
     """Return the number of examples in the gradients of all devices so far."""
-    return sum((high << 32) + low for high, low in state.counts["examples"].tolist())
+    return sum((high << 32) + low for high, low in to_host(state.counts["examples"]).tolist())
 
 
 def build_method(
