@@ -1,5 +1,6 @@
 """Schedules of step sizes over rounds, for the learning rate `η_t` and the consensus step size `ζ_t`."""
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, NamedTuple
 
@@ -9,6 +10,8 @@ import optax
 from ddjax.calls import record_call
 from ddjax.registry import Argument, Entry, Registry, integer_in_range, number_in_range
 from ddjax.types import DERIVED
+
+TIME_CONSTANT = 300.0  # rounds
 
 
 class Schedule(NamedTuple):
@@ -20,15 +23,14 @@ class Schedule(NamedTuple):
       stretches: whether the schedule depends on the length of the run.
       power: exponent `a` if the step size asymptotically decays like `t^−a`. It is 0 if the step size ends up constant,
         and `None` if the step size reaches zero or decays exponentially.
-      tau: `(rounds) → float`, the time constant `τ` of the decay `(1 + t/τ)^−a`, in rounds, for a run of the given
-        length.
+      tau: the time constant `τ` of the decay `(1 + t/τ)^−a`, in rounds; `None` for other schedules.
       call: as in `Mixer`.
     """
 
     step_sizes: Callable[[float, int], optax.Schedule]
     stretches: bool
     power: float | None
-    tau: Callable[[int], float] = float
+    tau: float | None = None
     call: Annotated[Any, DERIVED] = None
 
 
@@ -54,7 +56,7 @@ def constant() -> Schedule:
 
 
 @record_call
-def inverse_power(power: float, tau: float | None = None) -> Schedule:
+def inverse_power(power: float, tau: float = TIME_CONSTANT) -> Schedule:
     """Make the schedule whose step size in round `t` is `initial / (1 + t/τ)^a`.
 
     For `1/2 < a ≤ 1`, the sum of the step sizes diverges and the sum of their squares converges, as the convergence
@@ -62,17 +64,11 @@ def inverse_power(power: float, tau: float | None = None) -> Schedule:
 
     Args:
       power: the exponent `a > 0`.
-      tau: the time constant `τ > 0`, in rounds; if `None`, a tenth of the rounds of the run, but at least one round.
+      tau: the time constant `τ > 0`, in rounds.
     """
-
-    def rounds_to_double(rounds: int) -> float:
-        return max(rounds / 10, 1) if tau is None else tau
-
-    def step_sizes(initial: float, rounds: int) -> optax.Schedule:
-        time_constant = rounds_to_double(rounds)
-        return lambda t: initial / (1 + t / time_constant) ** power
-
-    return Schedule(step_sizes, stretches=tau is None, power=power, tau=rounds_to_double)
+    return Schedule(
+        lambda initial, _: lambda t: initial / (1 + t / tau) ** power, stretches=False, power=power, tau=tau
+    )
 
 
 @record_call
@@ -126,7 +122,7 @@ def _parse_boundaries(text: str) -> list[int]:
 
 _TAU = Argument("TAU", number_in_range(positive=True), optional=True)
 SCHEDULES.add(Entry("constant", constant))
-SCHEDULES.add(Entry("inverse_time", lambda tau=None: inverse_power(1.0, tau), (_TAU,)))
+SCHEDULES.add(Entry("inverse_time", lambda tau=TIME_CONSTANT: inverse_power(1.0, tau), (_TAU,)))
 SCHEDULES.add(Entry("inverse_power", inverse_power, (Argument("A", number_in_range(positive=True)), _TAU)))
 SCHEDULES.add(Entry("cosine", cosine, (Argument("WARMUP", integer_in_range(), optional=True),)))
 _FACTOR = Argument("FACTOR", number_in_range(0, 1, positive=True))
@@ -134,12 +130,9 @@ SCHEDULES.add(Entry("exponential", exponential, (_FACTOR,)))
 SCHEDULES.add(Entry("steps", step_decay, (_FACTOR, Argument("ROUNDS", _parse_boundaries))))
 
 
-def name_time_constant(spec: str, rounds: int) -> str:
-    """Return a schedule's name with its time constant in a run of so many rounds, if the name leaves that open."""
-    choice = SCHEDULES.parse(spec)
-    if _TAU not in choice.entry.arguments or not choice.build().stretches:
-        return spec
-    return f"{spec}:{choice.build().tau(rounds):.15g}"
+def name_time_constant(spec: str, tau: float = TIME_CONSTANT) -> str:
+    """Return a schedule's name with the time constant `tau`, if the name leaves that open."""
+    return f"{spec}:{tau:.15g}" if re.fullmatch("inverse_time|inverse_power:[^:]+", spec) else spec
 
 
 def build_schedule(spec: str) -> Schedule:

@@ -17,7 +17,7 @@ from ddjax.storage.resuming import check_resume
     [
         ("constant", [2, 2, 2]),
         ("inverse_time:4", [2, 1, 2 / 3.5]),
-        ("inverse_time", [2, 2 / 5, 2 / 11]),
+        ("inverse_time", [2, 600 / 304, 600 / 310]),
         ("cosine", [2, 1.309017, 0]),
         ("cosine:1", [1, 1.5, 0]),
         ("cosine:4", [0.4, 2, 0]),

@@ -254,6 +254,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         cleaned, source_notes = references.remove_test_inputs(options.reference_dataset, dataset, held_out)
         options = options._replace(reference_dataset=cleaned)
         file_notes += source_notes
+    test_inputs = dataset.x_test
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples
     _check_privacy(options, dataset, spare)
@@ -275,6 +276,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         unlabeled = references.draw_external_reference(dataset, options.reference_dataset, options.reference_size, rng)
     else:
         apart = None if path or keeps_all else originals  # a file, or a study, fixes the examples of the devices
+        if not (path or keeps_all or options.privacy or options.audit):  # their draws must not depend on the examples
+            order = _defer_test_inputs(dataset, test_inputs, order, options.reference_size)
         order, reference_rows, private = _draw_reference_rows(dataset, options, order, clients, apart, rng)
     if len(clients):
         check_owners_remain(dataset, clients, private)
@@ -461,6 +464,13 @@ def _shuffle_examples(
         unlisted = max(len(order) - len(clients), options.validation_examples + 1)
         return spare_last_examples(order, options.validation_examples, owner), unlisted, clients
     return order, len(order), no_clients
+
+
+def _defer_test_inputs(dataset: Dataset, x_test: np.ndarray, order: np.ndarray, size: int) -> np.ndarray:
+    """Move the rows with the inputs of test examples to the end of `order`, if a reference set has a `size`."""
+    if not (size and len(x_test)):
+        return order
+    return order[np.argsort(references.find_test_inputs(dataset, x_test)[order], kind="stable")]
 
 
 def _draw_reference_rows(

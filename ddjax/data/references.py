@@ -127,6 +127,12 @@ def _find_common_inputs(source: Dataset, dataset: Dataset, parts: Sequence[np.nd
     return rows[:0] if len(rows) and has_few_possible_inputs([x]) else rows
 
 
+def find_test_inputs(dataset: Dataset, x_test: np.ndarray) -> np.ndarray:
+    """Return which training examples `[M]` have the inputs of a test example; none has if equal inputs are natural."""
+    is_tested = np.isin(hash_rows(dataset.x_train), hash_rows(x_test))
+    return is_tested & bool(is_tested.any() and not has_few_possible_inputs([dataset.x_train]))
+
+
 def remove_test_inputs(
     source: Dataset, dataset: Dataset, held_out: Sequence[np.ndarray]
 ) -> tuple[Dataset, tuple[str, ...]]:

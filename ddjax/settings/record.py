@@ -128,9 +128,10 @@ class Record(Settings):
             former = decisions.get(key) or Decision(DEFAULTS.get(key), Origin.DEFAULT)
             if value is None:
                 decisions.pop(key, None)
-            elif value is not former.value:
-                is_rebound = isinstance(value, str | tuple) and value == former.value  # see `bind_components`
-                decisions[key] = former._replace(value=value) if is_rebound else Decision(value, Origin.GIVEN)
+            elif value != former.value:
+                decisions[key] = Decision(value, Origin.GIVEN)
+            elif isinstance(value, str | tuple) and (key in decisions or type(value) is not type(former.value)):
+                decisions[key] = former._replace(value=value)  # see `bind_components`
         values = {key: decision.value for key, decision in decisions.items()}
         parameters = {key: values.pop(key) for key in sorted(values.keys() - DEFAULTS.keys())}
         vars(self).update(DEFAULTS | values, added=tuple(parameters.items()), decisions=decisions)

@@ -507,6 +507,7 @@ class Settings:
         "unbiased_random_k:0.1, and lead uses bits:4.",
         registry=COMPRESSORS,
         absence="no compression",
+        neutral="identity",
         concerns_messages=True,
         displaces=("consensus",),
         takes_sparse=True,
@@ -723,7 +724,7 @@ class Settings:
     )
     consensus_step_size_schedule: str = _distillation(
         "constant",
-        "Schedule of the consensus step size ζ. The time constant TAU, in rounds, defaults to a tenth of the run.",
+        "Schedule of the consensus step size ζ. The time constant TAU, in rounds, defaults to 300.",
         registry=SCHEDULES,
         displaces=("consensus",),
     )
@@ -915,7 +916,7 @@ class Settings:
         "constant",
         "Schedule of the learning rate η over the rounds. For example, steps:0.1:800+1200 multiplies η by 0.1 after "
         "800 and after 1200 rounds, and cosine:100 warms up for 100 rounds before it decays. The time constant TAU, "
-        "in rounds, defaults to a tenth of the run.",
+        "in rounds, defaults to 300.",
         registry=SCHEDULES,
         shared=True,
         takes_sparse=True,
@@ -1299,3 +1300,6 @@ def _unpickle_request(attributes: bytes) -> Settings:
 def select_fields[T](read: Callable[[Field], T]) -> dict[str, T]:
     """Return name → `read(field)` for the built-in settings for which that is true or not empty."""
     return {name: value for name, field in builtin_fields(Settings).items() if (value := read(field))}
+
+
+SCHEDULE_SETTINGS = select_fields(lambda field: field.registry is SCHEDULES).keys()

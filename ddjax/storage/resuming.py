@@ -17,7 +17,6 @@ from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
 from ddjax.experiments.construction.autotuning import STRATEGIES
-from ddjax.experiments.construction.derived import SCHEDULE_SETTINGS
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import auxiliary_files, file_digests, weight_files
 from ddjax.experiments.construction.pretrained import find_new_places, use_recorded
@@ -26,14 +25,14 @@ from ddjax.experiments.construction.rules import Sources, decide
 from ddjax.experiments.file_names import CONFIG
 from ddjax.hashing.fingerprints import Fingerprint
 from ddjax.registry import BoundSpec, bound_objects
-from ddjax.schedules import build_schedule, name_time_constant
+from ddjax.schedules import build_schedule
 from ddjax.settings.conditions import PRIVACY
 from ddjax.settings.extensions import include_digests, pin_files
 from ddjax.settings.fields import Role
 from ddjax.settings.objects import list_code, list_included_files, object_digests
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.record import IMPLIED, Decision, Record, mark_given
-from ddjax.settings.settings import Settings
+from ddjax.settings.settings import SCHEDULE_SETTINGS, Settings
 from ddjax.simulation import Evaluation, Snapshot, accounting
 from ddjax.storage.configs import NoRunError, read_config
 from ddjax.storage.files import is_vacant
@@ -188,8 +187,6 @@ def check_resume(settings: Record, config: Mapping[str, Any], defers_code: bool 
     for name, value in settings.values().items():
         free = fields[name].role in (Role.OUTPUT, Role.EXECUTION) or name in exempt
         former = saved.get(name, fields[name].default)  # a parameter may be younger than the run
-        if name in SCHEDULE_SETTINGS and value != former:
-            value = name_time_constant(value, saved["rounds"])
         if not (free or value == former or fields[name].is_automatic(value)):
             past = f"had {former}" if former else "did not set it"
             hint = "; times need all rounds, so begin a new run in another --output_dir" if name == "clock" else ""

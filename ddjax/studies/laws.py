@@ -93,6 +93,6 @@ def _step_sum_diverges(settings: Record, facts: dict[str, Any]) -> bool:
     The schedule `ζ_0 / (1 + t/τ)` counts only if `ζ_0 τ ≥ 10`, because its sum otherwise grows too slowly.
     """
     decay = build_schedule(settings.consensus_step_size_schedule)
-    if decay.power == 1:
-        return facts["consensus_step_size"] * decay.tau(settings.rounds) >= 10
+    if decay.power == 1 and decay.tau:
+        return facts["consensus_step_size"] * decay.tau >= 10
     return decay.power is not None and 0 < decay.power < 1

@@ -1,5 +1,8 @@
 """Comparisons have equal work, and no default depends on the length of a run."""
 
+import dataclasses
+import json
+
 import jax
 import numpy as np
 import pytest
@@ -15,6 +18,8 @@ from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.api.translation import read_keywords
 from ddjax.data.partitioning.partitions import dirichlet
 from ddjax.experiments import build
+from ddjax.storage.migration.runs import upgrade_config
+from ddjax.storage.migration.sweeps import upgrade_plan
 from ddjax.studies.running import plan_study
 from ddjax.studies.settings import study_fields
 
@@ -99,15 +104,48 @@ def test_no_decided_value_depends_on_the_rounds(keywords):
     assert records[0] == records[1] == records[2]
 
 
-def test_the_time_constant_of_a_schedule_is_in_the_record(tmp_path):
-    keywords = SMALL | {"algorithm": "local", "rounds": 200, "output_dir": tmp_path, "checkpoint_every": 100}
-    run = ddjax.train(**keywords, learning_rate_schedule="inverse_time")
-    assert run.settings.learning_rate_schedule == "inverse_time:20"
-    longer = keywords | {"rounds": 300, "resume": True}
-    with pytest.raises(ddjax.InputError, match="stretched"):
-        ddjax.train(**longer, learning_rate_schedule="inverse_time")
-    fresh = ddjax.train(**SMALL | {"rounds": 300}, algorithm="local", learning_rate_schedule="inverse_time:20")
-    assert ddjax.train(**longer).summary["loss"] == fresh.summary["loss"]
+def test_the_time_constant_of_a_schedule_is_in_the_record_and_lets_a_run_grow(tmp_path):
+    keywords = SMALL | {"algorithm": "local", "learning_rate_schedule": "inverse_time"}
+    stored = {"output_dir": tmp_path, "checkpoint_every": 100}
+    run = ddjax.train(**keywords | stored | {"rounds": 200})
+    assert run.settings.learning_rate_schedule == "inverse_time:300"
+    longer = ddjax.train(**keywords | stored | {"rounds": 400, "resume": True})
+    assert longer.summary["loss"] == ddjax.train(**keywords | {"rounds": 400}).summary["loss"]
+
+
+def test_stored_work_keeps_its_time_constant_of_a_tenth_of_the_rounds(tmp_path):
+    ddjax.sweep(**SMALL | {"rounds": 40}, algorithm="local", learning_rate_schedule="inverse_time", output_dir=tmp_path)
+    plan, config = (
+        json.loads(path.read_text().replace("inverse_time:300", "inverse_time"))  # as 0.13 stored it
+        for path in (tmp_path / "sweep.json", *tmp_path.glob("cells/*/config.json"))
+    )
+    (values,) = upgrade_plan(plan, tmp_path)["cells"].values()
+    for flags in values, upgrade_config(config)["flags"]:
+        assert flags["learning_rate_schedule"] == "inverse_time:4"
+
+
+def test_equal_records_are_equal_however_their_values_were_made():
+    default = decide_record()
+    copy = dataclasses.replace(default, distillation_weight=float("10"), topology="".join("ring"))
+    assert copy.decisions == default.decisions
+    assert dataclasses.replace(default, distillation_weight=3.0).get_origin("distillation_weight") == "given"
+
+
+def test_the_compressor_identity_leaves_the_recommended_rule():
+    rules = [decide_record(recommended=True, compressor=spec).consensus for spec in ("", "identity", "uint8")]
+    assert rules == ["fresh_tracking", "fresh_tracking", "gradient"]
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"reference_alpha": 10.0}, {"validation_examples": 20, "evaluate_on": "validation"}]
+)
+def test_the_reference_set_has_no_input_of_a_given_test_set(options):
+    x = np.random.default_rng(0).normal(size=(400, 5)).astype(np.float32)
+    y = np.arange(400) % 2
+    experiment = build(dataset=(x, y, x[:100], y[:100]), models="linear", devices=2, standardize="none", **options)
+    reference = np.asarray(experiment.problem.reference)
+    assert np.isin(reference[:, 0], x[100:, 0]).all()
+    assert len(reference) > 90
 
 
 def test_the_window_grows_until_the_draws_are_those_of_the_paper():

@@ -21,8 +21,8 @@ from ddjax.registry import bound_objects
 _RATES = ("learning_rate", "learning_rate_schedule", "learning_rate_warmup")
 _OF_GRADIENTS = tuple(name for name in TRAINING if name not in (*_RATES, "optimizer", "local_steps", "local_epochs"))
 _REFUSED = {
-    "clock": "the simulated time does not know the order of its operations",
-    "epsilon": "the privacy accountant does not know how many gradients it takes",
+    "clock": "the simulated time does not know the order of its operations; write it as a ddjax.protocol",
+    "epsilon": "the privacy accountant does not know how many gradients it takes; write it as a ddjax.protocol",
     "audit": "the attacker does not know what its messages mean",
 }
 # Runs are planned before their models and data exist, so a method is first traced with these sizes.

@@ -23,12 +23,9 @@ from ddjax.mixing.base import compute_variance
 from ddjax.mixing.checks import largest_step_size
 from ddjax.models import MODELS
 from ddjax.networks import MIXING_WEIGHTS, Topology
-from ddjax.schedules import SCHEDULES, name_time_constant
-from ddjax.settings.record import Decision, Decisions, Origin, Record
-from ddjax.settings.settings import select_fields
+from ddjax.settings.record import Decisions, Record
+from ddjax.text.phrases import format_count
 from ddjax.types import Mixer, Problem
-
-SCHEDULE_SETTINGS = select_fields(lambda field: field.registry is SCHEDULES).keys()
 
 
 @dataclasses.dataclass
@@ -55,6 +52,10 @@ class Parts:
 
 def _lacks(settings: Record, name: str) -> bool:
     return name in settings.used and not getattr(settings, name)
+
+
+def _name_graph(settings: Record) -> str:
+    return f"the graph {settings.topology} of {format_count(settings.devices, 'device')}"
 
 
 def describe_data(settings: Record, parts: Parts) -> Decisions:
@@ -99,22 +100,15 @@ def fit_to_graph(settings: Record, parts: Parts) -> Decisions:
         if mixer and "copies" in mixer.traits:  # CHOCO-Gossip is at least as stable as plain gossip
             limit = topology.largest_consensus_step_size()
         step = min(0.5, 0.75 * limit)
-        reason = "it is stable on this graph" if step == 0.5 else f"steps above {limit:.3g} are unstable on this graph"
-        yield "consensus_step_size", derive(step, reason)
-
-
-def fix_time_constants(settings: Record, parts: Parts) -> Decisions:
-    """Yield each decaying schedule with its time constant, if that follows from the length of the run."""
-    for name in filter(settings.used.__contains__, SCHEDULE_SETTINGS):
-        spec = getattr(settings, name)
-        if (complete := name_time_constant(spec, settings.rounds)) != spec:
-            yield name, Decision(complete, Origin.FORMULA, f"the time constant of {spec} is a tenth of the rounds")
+        reason = "it is stable" if step == 0.5 else f"steps above {limit:.3g} are unstable"
+        yield "consensus_step_size", derive(step, f"{reason} on {_name_graph(settings)}")
 
 
 def fit_choco_steps(settings: Record, parts: Parts) -> Decisions:
     """Yield the step sizes of compressed gossip."""
+    reason = f"it is stable with this compressor on {_name_graph(settings)}"
     for name, step in choose_choco_steps(settings, parts.problem, parts.topology, parts.build_population):
-        yield name, derive(min(1.0, float(f"{step:.2g}")), "it is stable with this compressor on this graph")
+        yield name, derive(min(1.0, float(f"{step:.2g}")), reason)
 
 
 def fit_to_models(settings: Record, parts: Parts) -> Decisions:

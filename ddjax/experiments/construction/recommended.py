@@ -15,6 +15,7 @@ from ddjax.settings.record import DEFAULTS, Decision, Decisions, Origin, Record
 from ddjax.settings.settings import select_fields
 
 _DISPLACES = select_fields(lambda field: field.displaces)
+_NEUTRAL = select_fields(lambda field: field.neutral)
 
 
 def recommend(settings: Record, sources: Any) -> Decisions:
@@ -26,7 +27,8 @@ def recommend(settings: Record, sources: Any) -> Decisions:
         return
     displaced: set[str] = set()
     for cause, names in _DISPLACES.items():
-        if not settings.is_open(cause) and getattr(settings, cause) != values.get(cause, DEFAULTS[cause]):
+        harmless = values.get(cause, DEFAULTS[cause]), _NEUTRAL.get(cause)
+        if not settings.is_open(cause) and getattr(settings, cause) not in harmless:
             displaced.update(names)
     keys = {field.name: key for key, field in select_parameters(settings).items()}
     for name, value in values.items():

@@ -10,10 +10,12 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 from ddjax.experiments.construction import derived, implied, preferences, recommended
+from ddjax.schedules import name_time_constant
 from ddjax.settings.checks import drop_unused_settings
 from ddjax.settings.device_counts import compute_formulas, find_common_size
 from ddjax.settings.objects import bind_components
 from ddjax.settings.record import Decision, Decisions, Origin, Record, is_automatic
+from ddjax.settings.settings import SCHEDULE_SETTINGS
 
 
 class Sources(NamedTuple):
@@ -52,12 +54,20 @@ def _count_nodes(settings: Record, sources: Sources) -> Decisions:
         yield "devices", Decision(size, Origin.PREFERRED, "the graph has this many nodes")
 
 
+def _name_time_constants(settings: Record, sources: Sources) -> Decisions:
+    for name in SCHEDULE_SETTINGS:
+        spec = getattr(settings, name)
+        if (complete := name_time_constant(spec)) != spec:
+            yield name, Decision(complete, Origin.FORMULA, "this is the default time constant, in rounds")
+
+
 RULES: tuple[tuple[Stage, Callable[[Record, Any], Decisions]], ...] = (
     (Stage.REQUEST, _take_requested),
     (Stage.REQUEST, _count_nodes),
     (Stage.ENTRIES, implied.fix_values),
     (Stage.REQUEST, lambda settings, sources: compute_formulas(settings, sources.checks_formulas)),
     (Stage.REQUEST, recommended.recommend),
+    (Stage.REQUEST, _name_time_constants),
     (Stage.ENTRIES, implied.fill_algorithm_defaults),
     (Stage.REQUEST, preferences.prefer_for_algorithm),
     (Stage.REQUEST, preferences.prefer_error_feedback),
@@ -69,7 +79,6 @@ RULES: tuple[tuple[Stage, Callable[[Record, Any], Decisions]], ...] = (
     (Stage.DATA, implied.pin_parameters),
     (Stage.BUILD, derived.describe_data),
     (Stage.BUILD, derived.fit_to_graph),
-    (Stage.BUILD, derived.fix_time_constants),
     (Stage.BUILD, derived.fit_choco_steps),
     (Stage.BUILD, derived.fit_to_models),
 )

@@ -22,6 +22,7 @@ from ddjax.data.copies import find_copies
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.preprocessing.scaling import by_column
 from ddjax.data.readers.folder_levels import are_owner_names
+from ddjax.data.references import find_test_inputs
 from ddjax.experiments.construction.inputs import weight_files
 from ddjax.experiments.construction.weights import read_schema
 from ddjax.learning import OPTIMIZERS
@@ -309,6 +310,16 @@ def _holds_out_copies(run: _Run) -> bool:
     if not (has_copies and (run["validation_examples"] or run["private_test"])):
         return False
     return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
+
+
+def _may_distill_test_inputs(run: _Run) -> bool:
+    is_drawn = run.data.get("reference", {}).get("source") == "the training data" and not run["epsilon"]
+    if not (is_drawn and (run.data.get("duplicates") or 0) > 1):
+        return False
+    entry = ALGORITHMS.own.get(run.algorithm)
+    if entry and not learns_from_reference(entry):
+        return False
+    return examine_dataset(run.config, lambda dataset: bool(find_test_inputs(dataset, dataset.x_test).any()))
 
 
 def _tests_on_copies(run: _Run) -> bool:
@@ -809,4 +820,5 @@ _CORRECTIONS = (
         "if its protocol or rule has masks, operations that these left out took simulated time and energy",
         lambda run: run["clock"] and (run.has_own("algorithm", ALGORITHMS) or run.has_own("consensus", CONSENSUS)),
     ),
+    Correction(15, "the reference set could contain inputs of the test set", _may_distill_test_inputs),
 )

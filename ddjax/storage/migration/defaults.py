@@ -7,6 +7,8 @@ from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.learning import OPTIMIZERS
+from ddjax.schedules import name_time_constant
+from ddjax.settings.settings import SCHEDULE_SETTINGS
 
 CONSTANT_RATE = 0.05
 _CIFAR_SIZE = 32 * 32 * 3
@@ -90,3 +92,10 @@ def list_choco_steps(flags: Mapping[str, Any]) -> set[float]:
     if flags.get("parameters_every") and (flags.get("parameter_mixing") or mixing) == "choco":
         users.append("parameters")
     return {_CHOCO_STEPS[user] for user in users if user in _CHOCO_STEPS}
+
+
+def name_earlier_time_constants(flags: Mapping[str, Any]) -> dict[str, str]:
+    """Return a run's schedules whose time constant is open; until 0.14, it was a tenth of the rounds."""
+    specs = {name: flags[name] for name in SCHEDULE_SETTINGS if flags.get(name)}
+    named = {name: name_time_constant(spec, max(flags["rounds"] / 10, 1)) for name, spec in specs.items()}
+    return {name: spec for name, spec in named.items() if spec != specs[name]}

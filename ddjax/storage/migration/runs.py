@@ -28,7 +28,12 @@ from ddjax.settings.parameters import ADDED_SETTINGS, list_selected_entries, sel
 from ddjax.settings.record import DEFAULTS, Decision, Origin, Record, is_automatic
 from ddjax.settings.settings import Settings
 from ddjax.simulation.migration import has_first_layout
-from ddjax.storage.migration.defaults import CONSTANT_RATE, find_earlier_defaults, has_halved_limit
+from ddjax.storage.migration.defaults import (
+    CONSTANT_RATE,
+    find_earlier_defaults,
+    has_halved_limit,
+    name_earlier_time_constants,
+)
 from ddjax.storage.migration.names import rename_settings
 from ddjax.storage.migration.origins import ORIGIN, has_first_format, read_origin
 from ddjax.storage.stored_settings import fill_flags, list_default_flags, list_origins, store_settings
@@ -67,6 +72,7 @@ def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
         config |= {**_record_origins(config, origin.defaults), "format": FORMAT, ORIGIN: origin._asdict()}
         config.pop("picked")
     config = fill_flags(config)
+    config["flags"] |= name_earlier_time_constants(config["flags"])
     config["flags"]["adapters"] = _bind_adapters(config["flags"]["adapters"])
     return config
 

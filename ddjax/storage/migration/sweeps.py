@@ -20,7 +20,13 @@ from ddjax.settings.fields import Deferred
 from ddjax.settings.grids import ANNOTATIONS
 from ddjax.settings.record import DEFAULTS, REQUESTED, Decision, Origin, Record
 from ddjax.settings.settings import Settings
-from ddjax.storage.migration.defaults import find_earlier_defaults, has_estimates, has_halved_limit, keep_derived_values
+from ddjax.storage.migration.defaults import (
+    find_earlier_defaults,
+    has_estimates,
+    has_halved_limit,
+    keep_derived_values,
+    name_earlier_time_constants,
+)
 from ddjax.storage.migration.names import drop_class_thresholds, rename_presets, rename_settings
 from ddjax.storage.migration.origins import ORIGIN, Release, has_first_format, read_origin
 from ddjax.storage.migration.runs import load_stored_config, reset_replaced_settings, upgrade_flags
@@ -51,9 +57,10 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
       InputError: a later release wrote the plan.
     """
     origin = read_origin(stored, next(iter(stored["cells"].values()), {}))
-    if origin.format == FORMAT:
-        return dict(stored)
     plan = dict(stored) if "format" in stored else _translate_plan(stored, folder, origin)
+    plan["cells"] = {name: values | name_earlier_time_constants(values) for name, values in plan["cells"].items()}
+    if origin.format == FORMAT:
+        return plan
     cells = {name: dict(values) for name, values in plan["cells"].items()}
     restored = dict(plan.get(KEPT, {}))
     finished = {repr(x | {"seed": 0}): name for name, x in plan["cells"].items() if (folder / "cells" / name).is_dir()}
