@@ -184,9 +184,20 @@ def _fill_axes(
         _draw_guides(axes, panel)
         axes.set_xlabel(format_text(x_label, letters))
         axes.set_ylabel(format_text(y_label, int(12.5 * height)))
-    sentences = [text for panel in panels for text in re.split(r"(?<=\.) (?=[A-Z])", panel.caption)]
-    caption = " ".join(filter(None, dict.fromkeys([*sentences, _CUT if any(cuts) else ""])))
+    caption = " ".join(filter(None, [*_merge_captions(panels), _CUT if any(cuts) else ""]))
     return drawn, max(heights), caption
+
+
+def _merge_captions(panels: Sequence[Panel]) -> list[str]:
+    """Return each sentence of the captions once; one that concerns only some panels begins with their titles."""
+    titles: dict[str, list[str]] = {}
+    for panel in panels:
+        for sentence in dict.fromkeys(re.split(r"(?<=\.) (?=[A-Z])", panel.caption)):
+            titles.setdefault(sentence, []).append(panel.title)
+    return [
+        f"{'; '.join(owners)}: {sentence}" if sentence and len(owners) < len(panels) and all(owners) else sentence
+        for sentence, owners in titles.items()
+    ]
 
 
 def _draw_line(axes: Axes, line: Line, panel: Panel, place: int) -> Line2D:

@@ -39,7 +39,7 @@ from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table, build_tables
 from ddjax.reports.targets import LACKS_EVALUATIONS, lacks_evaluations
 from ddjax.reports.variables import MODEL, parse_where, promote_to_settings, select_runs, split_by_model
-from ddjax.settings.titles import value_title
+from ddjax.settings.titles import legend_title, value_title
 from ddjax.storage.files import find_newest, write_atomically
 from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.sweeps.tables import frame_to_csv
@@ -218,14 +218,12 @@ class Report:
     @functools.cached_property
     def _groups(self) -> dict[str, list[Panel]]:
         groups: dict[str, list[Panel]] = {}
-        looks: dict[str, Look] = {}
         for dataset, report in self._by_dataset.items():
             for heading, panels in report._groups.items():
-                groups.setdefault(heading, []).extend(
-                    _share_looks(self._place_panel(x, dataset), looks) for x in panels
-                )
+                groups.setdefault(heading, []).extend(self._place_panel(panel, dataset) for panel in panels)
         if groups:
-            return groups
+            looks: dict[str, Look] = {}
+            return {heading: [_share_looks(panel, looks) for panel in panels] for heading, panels in groups.items()}
         groups = build_panels(self._sweep, self._curves, self._goals, self._request)
         against_local = [add_report_call(panel, self._sweep, self._request) for panel in self._against_local]
         return groups | {OF_DEVICES: groups.get(OF_DEVICES, []) + against_local}
@@ -247,15 +245,16 @@ class Report:
     @property
     def _is_asynchronous(self) -> bool:
         cells = self._sweep.cells
-        return bool(self._clock and "staleness_max" in cells and cells["staleness_max"].notna().any())
+        is_timed = self._clock and cells.loc[cells["status"] == "done", self._clock].notna().all()
+        return bool(is_timed and "staleness_max" in cells and cells["staleness_max"].notna().any())
 
     def figure(self, name: str = "", width: str | float = "column", *, ax: Any = None, palette: Any = None) -> Figure:
         """Draw one figure, with a panel for each dataset and each value of the setting `x`.
 
         Args:
           name: what to draw, such as `accuracy_vs_rounds` (the default), `accuracy_vs_bytes` or a key of `figures`. In
-            runs with a clock, `accuracy_vs_time` has the simulated time as its axis, and is the default if any run is
-            asynchronous or has a deadline.
+            runs with a clock, `accuracy_vs_time` has the simulated time as its axis, and is the default if all runs
+            have the clock, and one is asynchronous or has a deadline.
           width: `column` (3.25 inches), `page` (6.75 inches), or a number of inches. Fonts have 8 points.
           ax: your own axes to draw into, as in `ddjax.plot`.
           palette: the colours of the curves, as in `ddjax.plot`.
@@ -304,6 +303,12 @@ class Report:
             page = self._write_files(output, width, options, mirror)
         return mirror.locate(page) if mirror.url else page
 
+    def _list_legend(self) -> list[tuple[str, Look]]:
+        """Return the label and the look of each curve of the figures, in the order of their numbers."""
+        if self._by_dataset:
+            return [*{line.label: line.look for panel in self._panels for line in panel.lines}.items()]
+        return [*zip(map(legend_title, self._curves.labels), self._curves.looks, strict=True)]
+
     def _list_leading_panels(self) -> list[Panel]:
         if self._by_dataset:
             reports = self._by_dataset.items()
@@ -328,6 +333,7 @@ class Report:
             notes=self._notes,
             comparison=comparison,
             leading=[panel.name for panel in self._list_leading_panels()],
+            legend=self._list_legend(),
             figures=groups,
             tables=parts,
             spread=self._table_spread,
@@ -385,8 +391,9 @@ def _previous_report_files(output: Path) -> set[str]:
 
 
 def _share_looks(panel: Panel, looks: dict[str, Look]) -> Panel:
-    """Give each line the look that `looks` has for its label, and add the looks of new labels."""
-    return panel._replace(lines=[line._replace(look=looks.setdefault(line.label, line.look)) for line in panel.lines])
+    """Give each line the look and the position that its label has in `looks`, and add the looks of new labels."""
+    lines = [line._replace(look=looks.setdefault(line.label, line.look)) for line in panel.lines]
+    return panel._replace(lines=[line._replace(curve=[*looks].index(line.label)) for line in lines])
 
 
 def _title_condition(runs: pd.DataFrame, condition: str) -> str:

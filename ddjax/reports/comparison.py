@@ -194,13 +194,16 @@ def compare_runs(
     lacking = set()
     work = measure_work(sweep)
     comparisons = []
+    favors_work = False
     for column, members in _split_columns(sweep, runs, column_names, quantity):
         groups = dict(list(members.groupby("row", sort=False)))
         lacking |= {(row, column) for row, group in groups.items() if group["lacking"].any()}
         rivals = {row: group for row, group in groups.items() if not group[["lacking", "silent"]].any(axis=None)}
         scores = {row: measured.sign * group.set_index("seed")[["value", "at_best"]] for row, group in rivals.items()}
         comparisons.append(average_work(work, {str(row): group.index for row, group in groups.items()}))
-        is_ranked = not (has_several_datasets(sweep, members) or _favors_more_work(sweep, measured, comparisons[-1]))
+        is_unfair = _favors_more_work(sweep, measured, comparisons[-1])
+        favors_work |= is_unfair
+        is_ranked = not (is_unfair or has_several_datasets(sweep, members))
         best = _find_best(scores) if measured.sign and is_ranked else None
         for row, group in groups.items():
             is_best = row == best and not group["ended"].any()
@@ -214,6 +217,9 @@ def compare_runs(
     marks = []
     if runs["silent"].any() and numbers["best"].any():
         marks.append("Rows that send nothing are not ranked.")
+    marks += describe_work(comparisons)
+    if favors_work and measured.sign:
+        marks.append("Rows with unequal work are not ranked.")
     if missed:
         marks.append("A dash means that some run missed the target.")
     if bounds is not None and bounds["is_first"].any():
@@ -232,7 +238,7 @@ def compare_runs(
     )
     conditions = describe_hidden_causes(sweep, runs, [*row_names, *column_names])
     caption = _write_caption(sweep, numbers, f"{quantity} {measured.when}".strip(), spread)
-    return Comparison(numbers, table, " ".join([caption, *marks, *describe_work(comparisons), *conditions]))
+    return Comparison(numbers, table, " ".join([caption, *marks, *conditions]))
 
 
 def _favors_more_work(sweep: ResultTable, measured: _Metric, work: pd.DataFrame) -> bool:

@@ -113,6 +113,7 @@ def _describe_datasets(results: ResultTable, runs: pd.DataFrame, stated: Sequenc
     if not (implied := list_dataset_settings(results, runs)):
         return []
     runs, names = _list_unstated(results, runs, stated)
+    names.sort(key=lambda name: name != "models")
     sentences = []
     for dataset, members in runs.groupby("dataset", sort=False):
         values = {name: members[name].max() for name in names if name in implied}  # any other value is blank

@@ -10,13 +10,13 @@ from typing import NamedTuple
 import pandas as pd
 
 from ddjax.figures.line_figure import Drawing, legend_swatch
+from ddjax.figures.looks import Look
 from ddjax.figures.panels import Panel
 from ddjax.reports.comparison import SPREADS, Comparison
 from ddjax.reports.curves import Curves
 from ddjax.reports.panels import describe_seeds
 from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table
-from ddjax.settings.titles import legend_title
 from ddjax.text.phrases import format_count
 
 _TEMPLATE = Path(__file__).with_name("report.html")
@@ -52,6 +52,7 @@ class Page(NamedTuple):
       notes: warnings about how to read the results.
       comparison: the main table.
       leading: names of the figures that follow it.
+      legend: the label and the look of each curve.
       figures: heading → all figures of this kind.
       tables: the other tables by name.
       spread: the spread that the tables show.
@@ -61,6 +62,7 @@ class Page(NamedTuple):
     notes: Sequence[str]
     comparison: Comparison
     leading: Sequence[str]
+    legend: Sequence[tuple[str, Look]]
     figures: Mapping[str, Sequence[tuple[Panel, Drawing]]]
     tables: Mapping[str, Table]
     spread: str
@@ -76,8 +78,8 @@ def render_page(sweep: ResultTable, curves: Curves, table: pd.DataFrame, page: P
     notes = "".join(f"<li>{html.escape(note)}</li>" for note in page.notes)
     buttons = [
         f'<button type="button" data-toggles="{curve}" aria-pressed="true">{legend_swatch(look)}'
-        f"<span>{html.escape(legend_title(label))}</span></button>"
-        for curve, (label, look) in enumerate(zip(curves.labels, curves.looks, strict=True))
+        f"<span>{html.escape(label)}</span></button>"
+        for curve, (label, look) in enumerate(page.legend)
     ]
     drawings = {panel.name: (panel, drawing) for members in page.figures.values() for panel, drawing in members}
     sections = [_render_figures([drawings[name] for name in page.leading])]

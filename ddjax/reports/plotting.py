@@ -117,12 +117,13 @@ def plot_results(
     notes += describe_redrawn_data(results) + describe_shrinking_data(results, curves)
     notes += ["Hyperparameters were selected on validation data."] if results.picked else []
     notes += describe_run_warnings(results, curves, for_caption=True)
-    panels[-1] = panels[-1]._replace(caption=" ".join([panels[-1].caption, *notes]))
+    panels = [panel._replace(caption=" ".join([panel.caption, *notes])) for panel in panels]
     panels = apply_labels(panels, curves, ((x_name, x), (y_name, y)), col, {} if labels is None else labels)
     panels = apply_palette(panels, results, curves, palette)
+    shares_y = col != "dataset"  # whose scores may lie far apart
     if ax is not None:
-        return draw_into(ax, panels, shares_y=True)
-    return draw_figure(panels, width or ("page" if len(panels) > 1 else "column"), shares_y=True)
+        return draw_into(ax, panels, shares_y=shares_y)
+    return draw_figure(panels, width or ("page" if len(panels) > 1 else "column"), shares_y=shares_y)
 
 
 def _list_columns(results: ResultTable) -> list[str]:

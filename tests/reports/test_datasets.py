@@ -1,5 +1,7 @@
 """Results on several datasets get a column and a panel for each, and what follows the dataset stays out of labels."""
 
+import re
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -38,8 +40,8 @@ def test_each_dataset_has_its_columns_its_winner_and_its_panel(counts):
     ]
     assert [*report.table(numbers=True).query("best")["row"]] == ["FedAvg"] * len(table.columns)
     caption = table.attrs["caption"]
-    count = "devices = 16 and " if counts == ([8], [16]) else ""
-    assert f"The runs on hard have {count}models = mlp." in caption
+    count = " and devices = 16" if counts == ([8], [16]) else ""
+    assert f"The runs on hard have models = mlp{count}." in caption
     assert "largest class" not in caption
     figure = ddjax.plot(results, x="devices" if len(counts[0]) > 1 else "round")
     assert [ax.get_title() for ax in figure.axes] == [*DATASETS]
@@ -63,6 +65,8 @@ def test_a_saved_report_has_the_figures_of_each_dataset(tmp_path):
     assert all((tmp_path / f"{name}.pdf").exists() for name in names)
     assert [ax.get_title() for name in names for ax in report.figure(name).axes] == [*DATASETS]
     assert [ax.get_title() for ax in report.figure().axes] == [*DATASETS]
+    buttons = re.findall(r'data-toggles="(\d+)".*?<span>(.*?)</span>', (tmp_path / "report.html").read_text())
+    assert buttons == [("0", "D-SGD"), ("1", "FedAvg")]
 
 
 def test_one_class_has_one_name_with_any_width_of_its_inputs(tmp_path):

@@ -66,3 +66,13 @@ def test_a_masked_message_takes_no_latency_beside_another_of_its_kind(measure):
 
     once = measure(**make_protocol(lambda s, net, targets: net.distill(targets)))
     assert measure(**make_protocol(send_again)) == pytest.approx(once)
+
+
+def test_a_protocol_selects_devices_by_a_flat_mask_and_names_the_shapes_of_a_wrong_one(measure):
+    def run(mask):
+        return measure(**make_protocol(lambda s, net, targets: net.distill(targets, mask=mask)))
+
+    chosen = np.arange(N) == 1
+    np.testing.assert_array_equal(run(chosen), run(chosen[:, None, None]))
+    with pytest.raises(ddjax.InputError, match=r"mask \[4\] of devices, \[16, 1\] of examples"):
+        run(chosen[:, None])

@@ -259,7 +259,8 @@ class Graph:
         texts: dict[Role, str] = {
             "reference": "only the server has the reference set, but the devices use it here; send the examples with "
             'net.broadcast, or declare reference="devices"',
-            "uploaded": f"the devices use what only the server knows; send it to them with {operations}",
+            "uploaded": f"the devices use what only the server knows; send it to them with {operations}, and let each "
+            "read only what was sent to it",
         }
         for role, text in texts.items():
             suspects = self.find_dependents(self.find_arrays(role), self.find_public())

@@ -182,7 +182,10 @@ class ProtocolOperations(MessageOperations):
         server: bool = False,
         second: bool = False,
     ) -> None:
-        """Train on the round's examples alone, as `ConsensusOperations.distill` does; `predict` has the keywords."""
+        """Train on the round's examples alone, as `ConsensusOperations.distill` does; `predict` has the keywords.
+
+        The `mask` may also be one Boolean, or have the shape `[N]` to select devices.
+        """
         population, _ = self._select_models(server, second)
         x = self._read_inputs(x, server, is_at_server=server)
         shape = population.size, len(x), self._count_outputs()
@@ -191,7 +194,7 @@ class ProtocolOperations(MessageOperations):
         targets = jnp.reshape(targets, shape).astype(float)
         weights = active = None
         if mask is not None:
-            weights = jnp.broadcast_to(mask, (*shape[:2], 1))[..., 0].astype(float)
+            weights = _read_mask(mask, *shape[:2])
             targets = fill_outside(weights != 0, targets, 1 / shape[-1])
             active = weights.any(1)
         if self._reached is not None and not self._setup.has_graph:
@@ -317,3 +320,17 @@ def cast_like(name: str, new: Any, old: Any) -> Any:
         before, after = (jax.tree.map(lambda x: f"{x.dtype}{[*x.shape]}", tree_shapes(tree)) for tree in (old, new))
         raise InputError(f"{name} must stay {before!s:.100}, but got {after!s:.100}")
     return jax.tree.map(lambda new, old: new.astype(old.dtype), new, old)
+
+
+def _read_mask(mask: Any, devices: int, examples: int) -> jax.Array:
+    """Return the weights `[N, b]` that the mask of `net.distill` gives the examples."""
+    mask = jnp.asarray(mask)
+    if mask.shape == (devices,):
+        mask = mask[:, None, None]
+    try:
+        return jnp.broadcast_to(mask, (devices, examples, 1))[..., 0].astype(float)
+    except ValueError:
+        raise InputError(
+            f"net.distill needs a mask [{devices}] of devices, [{examples}, 1] of examples, or [{devices}, {examples}, "
+            f"1] of both, got {[*mask.shape]}"
+        ) from None

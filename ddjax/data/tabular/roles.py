@@ -124,7 +124,7 @@ def assign_roles(table: Table, options: ReadOptions) -> Roles:
     if source:
         ignored |= dict.fromkeys(names, "--input_key names the only input")
     ignored = {name: ignored[name] for name in names if name in ignored and name not in (source, target)}
-    return Roles(source, target, owner, tuple(remaining), ignored, tuple(verbatim))
+    return Roles(source, target, owner, tuple(remaining), ignored, (*dict.fromkeys(verbatim),))
 
 
 def explain_identifiers(name: str) -> str:
