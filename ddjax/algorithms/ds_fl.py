@@ -109,6 +109,7 @@ ALGORITHMS.add(
             "soft decisions": "{batch} {decisions}",
             "sharpened mean": "the sharpened mean of {batch} {decisions}",
         },
+        traits={"staged"},
         title="DS-FL",
         recommended={"local_epochs": 5, "distillation_epochs": 5, "reference_batch_size": 1000},
         prefers={

@@ -157,6 +157,7 @@ ALGORITHMS.add(
             "logits": "{logits} for {batch} reference examples",
             "mean": "the mean {logits} for {batch} reference examples",
         },
+        traits={"staged"},
         title="FedMD",
         recommended={"local_epochs": 4, "optimizer": "adam", "learning_rate": 0.001, "reference_batch_size": 5000},
         prefers={"local_epochs": ONE_EPOCH},

@@ -125,6 +125,7 @@ ALGORITHMS.add(
             "soft decisions": "{batch} {decisions}",
             "mixture": "{batch} {decisions}, mixed with weights for this device",
         },
+        traits={"staged"},
         title="KT-pFL",
         recommended={"local_epochs": 20},
         warnings=(warn_of_public_statistics, warn_of_fewer_than_two_bits),

@@ -128,9 +128,12 @@ def _find_common_inputs(source: Dataset, dataset: Dataset, parts: Sequence[np.nd
 
 
 def find_test_inputs(dataset: Dataset, x_test: np.ndarray) -> np.ndarray:
-    """Return which training examples `[M]` have the inputs of a test example; none has if equal inputs are natural."""
+    """Return which training examples `[M]` have the inputs of a test example.
+
+    None has them if equal inputs are natural, or if there is just one, which is a coincidence.
+    """
     is_tested = np.isin(hash_rows(dataset.x_train), hash_rows(x_test))
-    return is_tested & bool(is_tested.any() and not has_few_possible_inputs([dataset.x_train]))
+    return is_tested & bool(is_tested.sum() > 1 and not has_few_possible_inputs([dataset.x_train]))
 
 
 def remove_test_inputs(

@@ -347,7 +347,7 @@ class Population:
         the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
         random keys from these numbers instead of from `ids`.
         """
-        given = problem
+        sealed = problem
         noise_key = None
         if group.learner.protected:
             noise_key = derive_noise_key(problem, key)
@@ -398,7 +398,7 @@ class Population:
         if group.learner.protected:
             rows = ids if isinstance(ids, slice) and ids.step is None else slice(None)
             mark_private_steps(key, phase.loss, trainer.most_steps, range(self.size)[rows])
-            phase = phase._replace(loss=add_probe(given, phase.loss))
+            phase = phase._replace(loss=add_probe(sealed, phase.loss))
         return trained, phase
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:

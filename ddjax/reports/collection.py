@@ -204,9 +204,9 @@ class Report:
         for dataset, runs in sweep.cells.groupby("dataset", sort=False):
             if (runs["status"] == "done").any():
                 x = request.x if request.x and runs[request.x].nunique() > 1 else ""
-                own = sweep._replace(targets=targets.get(str(dataset), sweep.targets))
+                with_targets = sweep._replace(targets=targets.get(str(dataset), sweep.targets))
                 where = {**request.where, "dataset": [dataset]}
-                reports[str(dataset)] = Report(own, x, request.targets, where, request.spread)
+                reports[str(dataset)] = Report(with_targets, x, request.targets, where, request.spread)
         return reports
 
     def _place_panel(self, panel: Panel, dataset: str) -> Panel:

@@ -222,10 +222,10 @@ def _describe_unused_setting(settings: Record, key: str, field: Field) -> str:
     dropped = select_entry(settings.algorithm, ALGORITHMS).declared.get(field.name)
     if dropped and field.name not in entry.declared:  # by `specialize`
         return f"--{field.name} has no effect in this run of {settings.algorithm}: {dropped.help}"
-    if key in select_entry(settings.algorithm, ALGORITHMS).names and key not in entry.names:  # likewise
-        return f"--{field.flag} has no effect on {settings.algorithm} with these settings; leave it out"
     users = describe_setting_users(field.name)
     without = f"--dataset={settings.dataset}" if users.startswith("--dataset=") else _choice_ignoring(key, settings)
+    if without == settings.algorithm and key in select_entry(settings.algorithm, ALGORITHMS).names:
+        return f"--{field.flag} has no effect on {settings.algorithm} with these settings; leave it out"
     shortened = textwrap.shorten(users, 80, placeholder=" …")
     if without == settings.algorithm and "method" in entry.traits:
         users = shortened + OF_METHODS.get(key, "")

@@ -54,7 +54,7 @@ def test_a_sweep_with_unequal_defaults_is_refused_and_the_remedy_makes_them_equa
 @pytest.mark.slow
 def test_differences_that_the_user_asks_for_are_in_the_labels():
     grids = [{"algorithm": "fedavg", "local_steps": 2}, {"algorithm": "fedprox"}, {"algorithm": "fednova"}]
-    with pytest.raises(ddjax.InputError, match="fedprox has local_steps=5, unlike fednova"):
+    with pytest.raises(ddjax.InputError, match="fednova has local_epochs=1, unlike fedprox"):
         ddjax.sweep(**SMALL, grid=grids)
     grids[2]["local_epochs"] = 1
     results = ddjax.sweep(**SMALL, grid=grids)
@@ -116,7 +116,7 @@ def test_the_time_constant_of_a_schedule_is_in_the_record_and_lets_a_run_grow(tm
 def test_stored_work_keeps_its_time_constant_of_a_tenth_of_the_rounds(tmp_path):
     ddjax.sweep(**SMALL | {"rounds": 40}, algorithm="local", learning_rate_schedule="inverse_time", output_dir=tmp_path)
     plan, config = (
-        json.loads(path.read_text().replace("inverse_time:300", "inverse_time"))  # as 0.13 stored it
+        json.loads(path.read_text("utf-8").replace("inverse_time:300", "inverse_time"))  # as 0.13 stored it
         for path in (tmp_path / "sweep.json", *tmp_path.glob("cells/*/config.json"))
     )
     (values,) = upgrade_plan(plan, tmp_path)["cells"].values()

@@ -65,7 +65,7 @@ def test_a_saved_report_has_the_figures_of_each_dataset(tmp_path):
     assert all((tmp_path / f"{name}.pdf").exists() for name in names)
     assert [ax.get_title() for name in names for ax in report.figure(name).axes] == [*DATASETS]
     assert [ax.get_title() for ax in report.figure().axes] == [*DATASETS]
-    buttons = re.findall(r'data-toggles="(\d+)".*?<span>(.*?)</span>', (tmp_path / "report.html").read_text())
+    buttons = re.findall(r'data-toggles="(\d+)".*?<span>(.*?)</span>', (tmp_path / "report.html").read_text("utf-8"))
     assert buttons == [("0", "D-SGD"), ("1", "FedAvg")]
 
 

@@ -208,13 +208,12 @@ def test_users_components_never_run_at_the_same_time(node):
     DATASETS.add(DatasetEntry("own", read))
     PARTITIONS.add(PartitionEntry("own", divide))
     TOPOLOGIES.add(TopologyEntry("own", connect))
-    # Only the first thread that needs a model traces it, so the tracer gets a model of its own.
     MODELS.add(ModelEntry("own", construct))
     MODELS.add(ModelEntry("other", functools.partial(construct)))
     sweep(dataset="own", partition="own", topology="own", models=["own", "other"], seeds=3, runs_at_once=3)
     assert all(is_undisturbed for *_, is_undisturbed in calls)
     built_ahead = {kind for kind, thread, _ in calls if thread.startswith("tracer")}
-    assert built_ahead == {"reader", "partition", "topology", "model"}
+    assert built_ahead == {"reader", "partition", "topology"}  # the tracer reuses the models' traces from the planning
 
 
 @pytest.mark.slow

@@ -300,7 +300,8 @@ def describe_run(experiment):
     def evaluate(state, problem, values):
         return evaluate_algorithm(open_core(simulation).make(values), state, problem, None)
 
-    yield "round", _describe_program(simulation.traced.jaxpr, (key, state, *inputs))
+    noise_key = None if simulation.problem.protection is None else key
+    yield "round", _describe_program(simulation.traced.jaxpr, (key, state, *inputs, noise_key))
     yield "bytes", simulation.message_bytes
     yield "time", jax.tree.map(_describe_array, simulation.timing)
     yield "measurements", [choice.spec for choice in enabled_measurements(settings)]

@@ -138,9 +138,9 @@ class _MarkedRun(_DryRun):
         received = super().answer(x, mask)
         self._flow.mark("served", x)
         has_own_mask = np.ndim(self._add_last_axis(mask)) == 3 and len(mask) > 1
-        known = x if self._is_exact and not has_own_mask else None, mask
-        self._flow.mark("sent", known)
-        self._flow.mark("told", known)
+        received_by_all = x if self._is_exact and not has_own_mask else None, mask
+        self._flow.mark("sent", received_by_all)
+        self._flow.mark("told", received_by_all)
         is_personal = len(x) > 1 or has_own_mask
         return self._flow.stand_in("delivered" if is_personal else None, received)
 

@@ -241,8 +241,8 @@ class Graph:
         """Return the server's arrays of which each device has been told only its row, and cannot compute the others."""
         sources: tuple[Role, ...] = "uploaded", "local", "examples"
         unknown = self.find_dependents(x for role in sources for x in self.find_arrays(role))
-        told = {mark.array for mark in self.list_with_originals("told")} & unknown
-        return {x for x in told if count_rows(x) == count_rows(self.find_original(x)) == devices}
+        answers = {mark.array for mark in self.list_with_originals("told")} & unknown
+        return {x for x in answers if count_rows(x) == count_rows(self.find_original(x)) == devices}
 
     def find_public(self) -> set[Var]:
         """Return the server's arrays that all devices receive whenever they are computed."""

@@ -356,7 +356,7 @@ def _stack_rows(rows: Sequence[Value]) -> Map:
 
 
 def _make_unknown(values: Sequence[Value], readers: Sequence[Map]) -> list[Value]:
-    return [Value(Term(x.term.shape), own) for x, own in zip(values, readers, strict=True)]
+    return [Value(Term(x.term.shape), allowed) for x, allowed in zip(values, readers, strict=True)]
 
 
 def _list_readers(values: Iterable[Value]) -> list[Map]:

@@ -820,5 +820,10 @@ _CORRECTIONS = (
         "if its protocol or rule has masks, operations that these left out took simulated time and energy",
         lambda run: run["clock"] and (run.has_own("algorithm", ALGORITHMS) or run.has_own("consensus", CONSENSUS)),
     ),
+    Correction(
+        15,
+        "devices that had missed the server spent simulated time and energy on distillation",
+        lambda run: run["clock"] and run["message_loss"] and run.algorithm in ("ds_fl", "fedmd", "kt_pfl"),
+    ),
     Correction(15, "the reference set could contain inputs of the test set", _may_distill_test_inputs),
 )
