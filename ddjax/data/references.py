@@ -14,6 +14,7 @@ from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.validation import remove_examples
 from ddjax.data.preprocessing.missing import fill_missing
 from ddjax.data.rows import Streamed, iterate_blocks
+from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError, check_number, unknown_name_error
 
 
@@ -133,7 +134,8 @@ def find_test_inputs(dataset: Dataset, x_test: np.ndarray) -> np.ndarray:
     None has them if equal inputs are natural, or if there is just one, which is a coincidence.
     """
     is_tested = np.isin(hash_rows(dataset.x_train), hash_rows(x_test))
-    return is_tested & bool(is_tested.sum() > 1 and not has_few_possible_inputs([dataset.x_train]))
+    is_sparse = MATRIX in dataset.source  # the inputs are then the numbers of distinct rows
+    return is_tested & bool(is_tested.sum() > 1 and (is_sparse or not has_few_possible_inputs([dataset.x_train])))
 
 
 def remove_test_inputs(

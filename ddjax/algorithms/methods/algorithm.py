@@ -285,11 +285,13 @@ def run_dry(
     parameters: dict[str, Any],
     num_participants: int | None = None,
     layout: Layout | None = None,
+    checks: bool = True,
 ) -> Outline:
     """Trace a method without a model; by default, all devices participate.
 
     The trace is repeated until its assumptions hold. A variable keeps its initial dtype, unless a round needs a wider
     one, `net.omega` may be read before the method names its compressor, and an array is compressed before it is sent.
+    Without `checks`, nothing is computed, so JAX does not start; the outline then lacks the inferred broadcasts.
     """
     participants = slice(None) if num_participants in (None, shape[0]) else np.arange(num_participants or 0)
     nets: list[DryRun] = []
@@ -321,7 +323,7 @@ def run_dry(
         if has_right_dtypes and has_right_omega and has_right_senders:
             break
 
-    inferred = _check_dataflow(method, net.flow.read(program, shape), shape) if program else []
+    inferred = _check_dataflow(method, net.flow.read(program, shape), shape) if program and checks else []
     plan = net._plan._replace(compressors=named_compressors, by_device=by_device)
     for scope, message in inferred:
         kind = "down", message.content + _IMPLICIT

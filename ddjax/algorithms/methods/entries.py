@@ -150,7 +150,7 @@ def _trace_operations(
     outlines = []
 
     def run(traced: dict[str, Any]) -> None:
-        outlines.append(run_dry(method, shape, sampling, None, dict(static) | traced))
+        outlines.append(run_dry(method, shape, sampling, None, dict(static) | traced, checks=False))
 
     try:
         jax.eval_shape(run, dict.fromkeys(floats, 1.0))

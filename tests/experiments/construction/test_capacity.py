@@ -47,7 +47,9 @@ def test_the_early_estimate_agrees_with_the_problem_and_the_state(algorithm, mod
     settings = plain_record(
         devices=32, models=model, algorithm=algorithm, dataset="synthetic_regression:50", examples_per_device=3
     )
-    held, _ = memory.estimate_run_memory(build(settings).simulation)
+    simulation = build(settings).simulation
+    arrays = jax.tree.leaves((simulation.problem, simulation.shapes.state))
+    held = sum(array.size * array.dtype.itemsize for array in arrays)
     monkeypatch.setattr(capacity, "_MANY_BYTES", 0)
     monkeypatch.setattr(host, "available_host_memory", lambda: 0)
     with pytest.raises(InputError) as refusal:
