@@ -17,6 +17,7 @@ from ddjax.errors import InputError
 from ddjax.learning import calibrate_dp_noise, round_keys, with_proxy
 from ddjax.learning.accountant import other_epsilons
 from ddjax.learning.losses import softmax_cross_entropy
+from ddjax.learning.sealing import derive_noise_key
 from ddjax.models import Dense, build_model
 from ddjax.types import Protection
 
@@ -78,7 +79,7 @@ def test_a_step_is_that_of_a_loop_over_examples(model):
     before, after = (
         jax.device_get(state.devices[0].params) for state in rounds(ddjax.local(population), problem, 1)[1]
     )
-    key = round_keys(jax.random.fold_in(jax.random.key(7), 0)).train
+    key = derive_noise_key(problem, round_keys(jax.random.fold_in(jax.random.key(7), 0)).train)
     gradient, norms = jax.jit(jax.grad(learner.objective)), []
     for n in range(DEVICES):
         start, end = (jax.tree.map(lambda leaf, n=n: leaf[n], params) for params in (before, after))
