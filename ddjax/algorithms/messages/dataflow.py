@@ -312,7 +312,9 @@ def trace_dry_run(function: Callable, *arguments: Any) -> tuple[Any, Any]:
     with mute_debugging():
         is_debugging = is_eager()
         try:
-            with jax.disable_jit(False), allow_kernels(False):  # the analysis knows only JAX's primitives
+            # The analysis knows only JAX's primitives, on whole arrays.
+            no_mesh = jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ()))
+            with jax.disable_jit(False), allow_kernels(False), no_mesh:
                 # The lambda is a new function, for which JAX has no cached trace.
                 return jax.make_jaxpr(lambda *values: function(*values), return_shape=True)(*shapes)
         except Exception:  # of any type, from the user's code
