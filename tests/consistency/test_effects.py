@@ -26,6 +26,8 @@ EXCEPTIONS = {
     (algorithm, "device_chunk"): "this execution strategy is for the local steps of several devices at a time"
     for algorithm in ("co_regularization", "corlsr", "fedasync")
 }
+# Algorithm and setting → further settings, without which the small runs of these tests leave no room for an effect.
+CONTEXTS = {("ad_psgd", "device_chunk"): {"devices": 64}}  # of few devices, one trains at a time anyway
 
 
 @functools.lru_cache(maxsize=4)
@@ -63,7 +65,8 @@ CASES = dict(list_cases())
 @pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("algorithm", CASES)
 def test_every_setting_of_an_algorithm_has_an_effect(algorithm):
-    assert not [name for name in CASES[algorithm] if is_ignored(algorithm, name)]
+    ignored = (name for name in CASES[algorithm] if is_ignored(algorithm, name, **CONTEXTS.get((algorithm, name), {})))
+    assert not [*ignored]
 
 
 def is_case(algorithm, name):

@@ -19,8 +19,9 @@ EXPECTED = {
     "--epsilon does not work": "ad_psgd apfl async_distillation fedasync fedbuff ifca pfedme",
     "the privacy guarantee epsilon does not": """
         co_regularization corlsr def_kt deprl dfedsam ditto ditto_neighbors fed_distill fedbn fedct fedct_neighbors
-        fedgh fedper fedproto fedrep fedsa_lora fedsam fedtgp fml gossip idkd qffl
+        fedgh fedper fedproto fedrep fedsa_lora fedsam fedtgp fml gossip idkd
     """,
+    "the training losses have no noise": "qffl",
     "does not work with epsilon": "moon",
     "epsilon needs steps that draw": "local_dsgd",
     "--byzantine does not work": "ad_psgd async_distillation",
@@ -74,5 +75,6 @@ EXPECTED["needs all devices and all links"] = "beer extra lead"
 def check_refusal(algorithm, error):
     """Accept a listed refusal, and the message that an algorithm does not use a setting."""
     listed = any(words in str(error) and algorithm in names.split() for words, names in EXPECTED.items())
-    is_unused = "not used by" in str(error) or str(error).startswith(f"{algorithm} fixes --")
+    is_unused = any(words in str(error) for words in ("not used by", f"has no effect on {algorithm} with"))
+    is_unused |= str(error).startswith(f"{algorithm} fixes --")
     assert listed or is_unused, f"{algorithm} gives a refusal that refusals.py does not list: {error}"
