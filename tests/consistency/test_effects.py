@@ -27,7 +27,7 @@ EXCEPTIONS = {
     for algorithm in ("co_regularization", "corlsr", "fedasync")
 }
 # Algorithm and setting → further settings, without which the small runs of these tests leave no room for an effect.
-CONTEXTS = {("ad_psgd", "device_chunk"): {"devices": 64}}  # of few devices, one trains at a time anyway
+CONTEXTS = {("ad_psgd", "device_chunk"): {"devices": 64, "examples_per_device": 2}}  # few devices train singly
 
 
 @functools.lru_cache(maxsize=4)
