@@ -199,6 +199,8 @@ class Learner(NamedTuple):
         weight. `Population.train` passes `η` times the steps of a round to `gradient`, as the keyword `step_size`.
       joint_scores: name and function of the user's loss and metrics that do not treat each example alone.
       device_objective: the `DeviceObjective` whose method `gradient` is, unless a wrapper has replaced that.
+      weight_factors: `(number of the step) → factor` of the distillation weight, which `Population.train` passes to
+        `gradient` as the keyword `weight_factor`; `None` for the factor 1.
     """
 
     init: Callable[[jax.Array], Device]
@@ -236,6 +238,7 @@ class Learner(NamedTuple):
     step_sizes: Any = None
     joint_scores: tuple[tuple[str, Any], ...] = ()
     device_objective: Any = None
+    weight_factors: Any = None
 
 
 # Prefix of a kind of message that a device sends only after it has received its incoming messages of that kind.

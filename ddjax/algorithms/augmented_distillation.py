@@ -178,7 +178,7 @@ def augmented_distillation(
 
 
 def _warn_of_few_bits(run: Any) -> str:
-    settings = run.settings
+    settings = run.record
     if settings.distillation_weight > 2:  # noise that a model cannot fit adds to the loss, and so lifts Polyak's limit
         return warn_of_few_bits(run, 8, ", or --distillation_weight=2")
     return warn_of_few_bits(run, 4 if "relayed" in get_mixer(run).traits else 1)

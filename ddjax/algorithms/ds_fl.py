@@ -87,8 +87,8 @@ def _choose_temperature(settings: Any, data: DataSize) -> float:
 def _warn_of_flat_targets(run: Any) -> str:
     """Warn if a certain soft decision keeps too little probability after sharpening."""
     classes = run.population.groups[0].learner.task.width or run.facts["outputs"]
-    temperature = run.settings.sharpening_temperature
-    default = _choose_temperature(run.settings, DataSize(classes))
+    temperature = run.record.sharpening_temperature
+    default = _choose_temperature(run.record, DataSize(classes))
     if temperature <= default or (classes - 1) * math.exp(-0.5 / temperature) <= 0.5:
         return ""
     return (

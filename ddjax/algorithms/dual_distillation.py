@@ -357,7 +357,7 @@ def _is_symmetric(network: NetworkRound, devices: int) -> jax.Array:
 
 
 def _warn_of_adam(run: Any) -> str:
-    if "adam" not in run.settings.optimizer or _all_models(is_linear_in_parameters, run.population, run.problem):
+    if "adam" not in run.record.optimizer or _all_models(is_linear_in_parameters, run.population, run.problem):
         return ""
     return (
         "with Adam, dual_distillation trains models with hidden layers poorly; use --optimizer=sgd or "

@@ -13,9 +13,10 @@ GROWING_WINDOW = Preference(
 )
 
 
-def _choose_weight(settings: Any, data: DataSize) -> float | None:
+def _choose_warmup(settings: Any, data: DataSize) -> int | None:
     is_linear = all(partition_spec(model)[0] in LINEAR_MODELS for model in settings.models.split("+"))
-    return 1.0 if data.classes > 10 and settings.divergence == "kl" and not is_linear else None
+    is_slow = data.classes > 10 and settings.divergence == "kl" and not is_linear
+    return 1000 if is_slow and settings.is_open("distillation_weight") else None
 
 
 FOR_MANY_CLASSES = {
@@ -23,7 +24,7 @@ FOR_MANY_CLASSES = {
         lambda settings, data: "kl" if data.classes > 10 else None,
         "the squared distance has almost no gradient with more than ten classes",
     ),
-    "distillation_weight": Preference(_choose_weight, "a larger weight makes hidden layers fit early, wrong targets"),
+    "distillation_warmup": Preference(_choose_warmup, "the full weight makes hidden layers fit early, wrong targets"),
 }
 
 

@@ -267,7 +267,7 @@ def _drop_idle_decay(entry: AlgorithmEntry, settings: Any) -> AlgorithmEntry:
 
 
 def _warn_of_compressor(run: Any) -> str:
-    if not ((spec := run.settings.compressor) and COMPRESSORS.parse(spec).build().shrinks):
+    if not ((spec := run.record.compressor) and COMPRESSORS.parse(spec).build().shrinks):
         return warn_of_few_bits(run, 4)
     return (
         f"the compressor {spec.partition(':')[0]} shrinks messages, and student_distillation cannot correct that, "

@@ -17,12 +17,12 @@ from ddjax.types import Mixer
 
 def get_mixer(run: Any) -> Mixer:
     """Return the mixer that the run has given to its algorithm; without one, the devices simply average."""
-    return run.algorithm.mixers.get(run.settings.entry.mixes) or weighted_average()
+    return run.algorithm.mixers.get(run.record.entry.mixes) or weighted_average()
 
 
 def _find_compressor(run: Any) -> Compressor | None:
     """Return the compressor of the run's predictions, which may be a part of a mixer that the user has passed."""
-    spec = run.settings.compressor
+    spec = run.record.compressor
     if compressor := find_compressor(get_mixer(run)):
         return waive_contraction(compressor)  # the algorithm has refused it already if it needs error feedback
     return COMPRESSORS.parse(spec).build() if spec else None
@@ -38,7 +38,7 @@ def count_local_steps(run: Any) -> tuple[int, int]:
 def warn_of_one_step(twin: str) -> Callable[[Any], str]:
     """Make the warning for an algorithm that equals the algorithm `twin` if devices take one step per round."""
     return lambda run: (
-        f"with one local step, {run.settings.entry.name} equals {twin}; raise --local_steps"
+        f"with one local step, {run.record.entry.name} equals {twin}; raise --local_steps"
         if count_local_steps(run)[1] == 1
         else ""
     )
@@ -48,13 +48,13 @@ def warn_of_common_test_set(run: Any) -> str:
     """Warn if models that are meant for each device's own classes are tested only on all classes."""
     if run.problem.private_test is not None:
         return ""
-    name = run.settings.entry.name
+    name = run.record.entry.name
     return f"{name} is meant for each device's own classes; add --private_test=0.25 to test it on these"
 
 
 def warn_of_oscillation(run: Any) -> str:
     """Warn if the consensus rule may be unstable on the graph."""
-    settings = run.settings
+    settings = run.record
     if "mixing_weights" not in settings.used or not find_rule(settings.consensus).can_oscillate(run.topology):
         return ""
     return (
@@ -65,7 +65,7 @@ def warn_of_oscillation(run: Any) -> str:
 
 def warn_of_invalid_targets(run: Any) -> str:
     """Warn if a user's consensus rule turns soft decisions into targets that are no probabilities."""
-    settings = run.settings
+    settings = run.record
     analysis = run.algorithm.rule
     if not analysis or not find_rule(settings.consensus).needs_checks or settings.debug:  # the rule may print
         return ""
@@ -75,7 +75,7 @@ def warn_of_invalid_targets(run: Any) -> str:
 
 def warn_of_few_bits(run: Any, bits: int, alternative: str = "") -> str:
     """Warn if the compressor loses more of the predictions than `bits:B` with the `bits` that the algorithm needs."""
-    settings = run.settings
+    settings = run.record
     compressor = _find_compressor(run)
     if not compressor or "copies" in get_mixer(run).traits:
         return ""
@@ -104,14 +104,14 @@ def warn_of_fixed_compression(run: Any) -> str:
     if "compressed" not in mixer.traits or find_compressor(mixer):
         return ""
     return (
-        f"{run.settings.algorithm} cannot adapt the compression within the mixer {mixer.name} to predictions, "
+        f"{run.record.algorithm} cannot adapt the compression within the mixer {mixer.name} to predictions, "
         "so few bits can cost much accuracy; give a mixer without compression, and set --compressor"
     )
 
 
 def warn_of_few_bits_for_rule(run: Any) -> str:
     """Warn if the compressor is too coarse for the consensus rule and its mixer; see docs/communication.md."""
-    settings = run.settings
+    settings = run.record
     rule = find_rule(settings.consensus)
     traits = get_mixer(run).traits
     if not (compressor := _find_compressor(run)):
@@ -140,7 +140,7 @@ def warn_of_public_statistics(run: Any) -> str:
     if source == "the training data" or not any(group.learner.shares_pass for group in run.population.groups):
         return ""
     return (
-        f"{run.settings.algorithm} takes BatchNorm's running statistics from the reference set, so it can "
+        f"{run.record.algorithm} takes BatchNorm's running statistics from the reference set, so it can "
         f"lose over 10 points of accuracy if {source} differs from the private data; use GroupNorm or LayerNorm"
     )
 
@@ -154,7 +154,7 @@ def warn_of_rule_statistics(run: Any) -> str:
 
 def warn_of_short_local_training(run: Any) -> str:
     """Warn if a round trains on fewer private than reference examples, and for less than an epoch."""
-    settings = run.settings
+    settings = run.record
     size = len(run.problem.reference)
     drawn = min(settings.reference_batch_size or size, size)
     trained = settings.local_steps * settings.batch_size

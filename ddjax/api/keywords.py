@@ -73,6 +73,7 @@ class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     compressor: Any
     parameter_compressor: Any
     choco_step_size: Numbers
+    choco_initial_step_size: Numbers
     parameter_choco_step_size: Numbers
     coin_probability: Numbers
     memory_step_size: Numbers
@@ -110,6 +111,7 @@ class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     uniform_start: Switches
     distillation_weight: Numbers
     polyak_limit: Numbers
+    distillation_warmup: Integers
     position_mask: Texts
     divergence: Texts
     temperature: Numbers
@@ -131,6 +133,7 @@ class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     confidence_threshold: Numbers
     reference_batch_size: Integers
     draws_per_example: Integers
+    send_whole_reference: Switches
     loss: Any
     optimizer: Any
     learning_rate: Any

@@ -71,7 +71,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
         request = read_keywords(settings, sweeping=False)
         chosen = decide(Sources(request.list_decisions(), request.inherited))
         experiment = build_experiment(chosen, sharding.make_device_mesh(jax.local_devices()[:1]))
-        chosen = experiment.settings  # with the values that the build has derived
+        chosen = experiment.record  # with the values that the build has derived
         _check_purity(experiment, request)
         zeros = jax.tree.map(np.asarray, experiment.simulation.zeros())
         # Arrays that are not bound to a mesh follow the caller's other arguments to any accelerator.
@@ -80,7 +80,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
     constant_weight_rate = default_rate and default_rate.constant_weight_rate
     simulation = experiment.simulation
     fields = setting_fields(chosen)
-    used = experiment.settings.used.intersection(
+    used = experiment.record.used.intersection(
         () if open_core(simulation).compiles_values else simulation.hyperparameters
     )
     keys = {fields[key].name: key for key in sorted(used) if fields[key].role is Role.HYPERPARAMETER}
@@ -121,6 +121,8 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
             hyperparameters.setdefault("polyak_limit", 0.0)  # as in `train`, a given weight is constant
             if constant_weight_rate:
                 hyperparameters.setdefault("learning_rate", constant_weight_rate)
+        if "distillation_weight" in hyperparameters and chosen.get_origin("distillation_warmup") is Origin.PREFERRED:
+            hyperparameters.setdefault("distillation_warmup", 0)
         hyperparameters = {keys[name]: value for name, value in hyperparameters.items()}
         with execution.precision_scope(chosen):
             algorithm = make_algorithm(watch_derivative(hyperparameters))
@@ -132,7 +134,7 @@ def make_run_function(**settings: Unpack[TrainKeywords]) -> Callable[..., dict[s
 
 def _check_purity(experiment: Experiment, request: GivenSettings) -> None:
     """Raise `InputError` if a run needs something that a pure function cannot do."""
-    settings = experiment.settings
+    settings = experiment.record
     fields = setting_fields(Settings)
     if "start" in experiment.algorithm.extras:
         raise InputError(f"{settings.algorithm} solves equations outside of JAX, so it cannot be a pure function")

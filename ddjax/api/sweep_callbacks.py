@@ -22,7 +22,7 @@ class _SettingsLogger(MetricsLogger):
         self._run = run
 
     def on_start(self, run: RunState) -> None:
-        values = show_values_as_run(self._run.values, run.experiment.settings.list_used().decisions)
+        values = show_values_as_run(self._run.values, run.experiment.record.list_used().decisions)
         self._settings = {"cell": self._run.name}
         self._settings |= {name: values[name] for name in self._run.values if values[name] is not None}
 

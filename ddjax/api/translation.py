@@ -88,7 +88,7 @@ def read_keywords(
       InputError: a keyword is unknown, or its value has the wrong type.
     """
     keywords = {name: value for name, value in keywords.items() if value is not None}
-    decisions = keywords.pop("decisions", None)  # as in `dataclasses.asdict(experiment.settings)`
+    decisions = keywords.pop("decisions", None)  # as in `dataclasses.asdict(experiment.record)`
     include_named_files(keywords)  # first, because they may add settings
     accepted, listed = (fields(), LISTED) if sweeping else (setting_fields(Settings), ())
     if decisions is not None:  # the defaults of built-in settings must not reach parameters of the same names

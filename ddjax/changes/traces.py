@@ -438,7 +438,7 @@ def trace_users_code(experiment: Experiment) -> dict[str, Any]:
     """Return `CodeTracer.record`; it is empty for an experiment that was not built from settings."""
     if not (recipe := experiment.recipe):
         return {}
-    settings = experiment.settings
+    settings = experiment.record
     outputs = experiment.facts["outputs"]
     sizes = list_batch_sizes(settings, experiment.problem)
     round_tracer = RoundTracer(settings, recipe.unplaced, outputs, recipe.groups, recipe.values, recipe.blueprint)

@@ -55,7 +55,7 @@ class _Console(Callback):
         assert run.folder
         round = Checkpoints(run.folder / "checkpoints").latest() or 0
         flags = [f"--output_dir={quote(self._url or str(run.folder))}"]
-        flags += [f"--include={quote(file)}" for file in run.experiment.settings.include]
+        flags += [f"--include={quote(file)}" for file in run.experiment.record.include]
         signals.set_interrupt_message(f"continue from round {round:,} with --resume {' '.join(flags)}")
 
     def on_end(self, run: RunState) -> None:

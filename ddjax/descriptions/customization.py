@@ -13,7 +13,7 @@ from ddjax.settings.measurements import MEASUREMENTS
 
 def describe_own_loss(experiment: Experiment) -> Iterator[str]:
     """Yield the lines on the task of a user's loss: its targets, and what ddjax takes the models' outputs for."""
-    settings, metadata = experiment.settings, experiment.facts
+    settings, metadata = experiment.record, experiment.facts
     record = metadata["own_loss"]
     targets = f"class labels from 0 to {metadata['outputs'] - 1}"
     if metadata["classes"] is None:
@@ -43,7 +43,7 @@ def describe_packed_inputs(metadata: Mapping[str, Any]) -> str:
 
 def describe_own_metrics(experiment: Experiment) -> Iterator[str]:
     """Yield the line on the user's metrics and their directions, if there are any."""
-    metrics = find_metrics(experiment.settings, MEASUREMENTS)
+    metrics = find_metrics(experiment.record, MEASUREMENTS)
     texts = [
         f"{name} ({'higher' if metric.higher_is_better else 'lower'} is better)" for name, metric in metrics.items()
     ]

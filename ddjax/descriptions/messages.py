@@ -33,7 +33,7 @@ def fault_lines(experiment: Experiment) -> Iterator[str]:
 
     For rates that are drawn per device or per link, the line gives their mean and range.
     """
-    settings = experiment.settings
+    settings = experiment.record
     network: Any = experiment.topology.network  # `Faulty` if it has rates
     count = count_from_fraction(settings.participation, settings.devices)
     texts = []
@@ -90,7 +90,7 @@ def count_decisions(experiment: Experiment) -> int:
 
 def _list_contents(experiment: Experiment, batch: int) -> dict[str, str]:
     """Return kind of message → the algorithm's phrase for what it holds."""
-    entry = experiment.settings.entry
+    entry = experiment.record.entry
     task = experiment.population.groups[0].learner.task
     outputs = task.width or experiment.facts["outputs"]
     positions = count_decisions(experiment) // outputs if task.width else 1
@@ -108,7 +108,7 @@ def _list_contents(experiment: Experiment, batch: int) -> dict[str, str]:
 
 
 def _describe_record(experiment: Experiment, message: Message, batch: int) -> str:
-    settings = experiment.settings
+    settings = experiment.record
     forms = {**MIXERS.parse(settings.mixing).entry.contents, **_PARTS, ANSWER: "the reply to {value}"}
     content = _list_contents(experiment, batch).get(message.content, message.content)
     text = forms.get(message.form, "{value}").format(value=content)
@@ -117,7 +117,7 @@ def _describe_record(experiment: Experiment, message: Message, batch: int) -> st
 
 def _describe_kind(experiment: Experiment, direction: str, kind: str, batch: int) -> str:
     """Describe a message of an algorithm that declares only its sizes."""
-    settings = experiment.settings
+    settings = experiment.record
     entry = settings.entry
     sizes: Traffic = experiment.simulation.message_bytes
     size = getattr(sizes, direction)[kind]

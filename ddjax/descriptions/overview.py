@@ -56,7 +56,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
 
     Given settings without effect are listed as not used, including those among the names `present`.
     """
-    settings = experiment.settings
+    settings = experiment.record
     sizes = experiment.population.parameter_counts()
     names = group_labels(settings, experiment.facts)
     devices = ", ".join(
@@ -65,11 +65,11 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
     )
     backend = describe_backend()["backend"].upper()
     yield (f"{settings.algorithm} on {settings.dataset}, {format_count(settings.rounds, 'round')}, on a {backend}")
-    proxy = experiment.settings.proxy
+    proxy = experiment.record.proxy
     yield (f"  devices    {devices}" + (f", each including the proxy model {proxy}" if proxy else ""))
-    if second_model := experiment.settings.second_model:
+    if second_model := experiment.record.second_model:
         yield f"             each also has the second model {second_model}, which is not saved"
-    if server_model := experiment.settings.server_model:
+    if server_model := experiment.record.server_model:
         role = "which makes all predictions" if experiment.algorithm.server_model else "which is not saved"
         yield f"  server     {server_model}, {role}"
     if settings.adapters:
@@ -97,9 +97,9 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         )
     for line in describe_graph_notes(experiment):
         yield f"  {line}"
-    if "mixing" in experiment.settings.used:
-        yield f"  mixing     {experiment.settings.mixing}"
-    if "consensus" in experiment.settings.used:
+    if "mixing" in experiment.record.used:
+        yield f"  mixing     {experiment.record.mixing}"
+    if "consensus" in experiment.record.used:
         yield f"  consensus  {_describe_consensus(experiment)}"
     if experiment.problem.timing is not None:
         yield f"  clock      {_describe_clock(experiment)}"
@@ -127,7 +127,7 @@ def describe_graph_notes(experiment: Experiment) -> list[str]:
 
 def _describe_distillation_weight(experiment: Experiment) -> str:
     """Say whether the distillation weight is constant or has Polyak's limit; empty if the run can have no limit."""
-    settings = experiment.settings
+    settings = experiment.record
     is_users = "distillation_weight" in settings.used and not ALGORITHMS.is_builtin(settings.entry.name)
     if "polyak_limit" not in settings.entry.names and not is_users:
         return ""
@@ -147,12 +147,12 @@ def _describe_clock(experiment: Experiment) -> str:
     """Name the hardware profile that decides what a run learns, and the range of the devices' times for a step."""
     steps = to_host(experiment.problem.timing.step)
     times = " to ".join(dict.fromkeys(map(format_simulated_time, (steps.min(), steps.max()))))
-    return f"{experiment.settings.clock} decides what is learned; a local step takes {times}"
+    return f"{experiment.record.clock} decides what is learned; a local step takes {times}"
 
 
 def _describe_outputs(experiment: Experiment) -> Iterator[str]:
     """Name the parameters of each model's head if the algorithm uses it, and say if a model returns probabilities."""
-    settings = experiment.settings
+    settings = experiment.record
     problem = experiment.problem
     experiment.population.outputs_count(problem)  # calls each model
     for name, group in dict(
@@ -167,7 +167,7 @@ def _describe_outputs(experiment: Experiment) -> Iterator[str]:
 
 def _describe_algorithm(experiment: Experiment) -> str:
     """List the values of the settings that are specific to the algorithm, including values that the algorithm fixes."""
-    settings = experiment.settings
+    settings = experiment.record
     fields = setting_fields(settings)
     elsewhere = {*SENDING, *MIXING, *ON_GRAPH, "proxy", "head", "reference_known"}
     elsewhere.add("choco_step_size")
@@ -181,7 +181,7 @@ def _describe_algorithm(experiment: Experiment) -> str:
 
 def _describe_training(experiment: Experiment) -> str:
     """Describe how devices train locally: optimizer, learning rate and its schedule, weight decay, augmentation."""
-    settings = experiment.settings
+    settings = experiment.record
     if has_own_learning_rate(settings.optimizer):
         text = "your Optax optimizer, with its own learning rate"
     elif is_complete_schedule(settings.learning_rate_schedule):
@@ -192,7 +192,7 @@ def _describe_training(experiment: Experiment) -> str:
             text += f" ({settings.learning_rate_schedule})"
     if settings.learning_rate_warmup:
         text += f", warm-up of {format_count(settings.learning_rate_warmup, 'round')}"
-    if radius := experiment.settings.sam_radius:
+    if radius := experiment.record.sam_radius:
         text += f", sharpness-aware with radius {radius:g}"
     if noise := settings.gradient_noise:
         text += f", gradient noise {noise:g}"
@@ -211,7 +211,7 @@ def _describe_weights(experiment: Experiment) -> list[str]:
 
     The line names the file, the parameters that are initialized randomly instead, and the file's unused weights.
     """
-    files = weight_files(experiment.settings.values())
+    files = weight_files(experiment.record.values())
     lines = []
     for model, names in experiment.facts.get("weights", {}).items():
         line = f"{model} from {files[model]}"
@@ -226,7 +226,7 @@ def _describe_weights(experiment: Experiment) -> list[str]:
 
 def _describe_execution(experiment: Experiment) -> str:
     """Name the hardware of the run, and the reasons for which it may be slower than the user expects."""
-    settings = experiment.settings
+    settings = experiment.record
     mesh = experiment.simulation.mesh
     accelerator = mesh.devices.flat[0]
     text = f"{mesh.size} × {accelerator.device_kind}"
@@ -247,7 +247,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         *(customization.describe_own_loss(experiment) if "own_loss" in metadata else [_describe_task(metadata)]),
         *customization.describe_own_metrics(experiment),
         *_describe_inputs(metadata),
-        *_describe_views(metadata, experiment.settings.feature_views),
+        *_describe_views(metadata, experiment.record.feature_views),
     ]
     examples = metadata["examples"]
     owners = metadata.get("owners")
@@ -257,30 +257,30 @@ def data_lines(experiment: Experiment) -> list[str]:
         f"examples   {f'{least:,} to {most:,}' if least < most else f'{most:,}'} private per device, "
         f"{examples['reference']:,} reference, {_describe_held_out(examples)}"
     )
-    lines.append(f"partition  {describe_partition(examples['partition'], experiment.settings.dirichlet_alpha)}")
+    lines.append(f"partition  {describe_partition(examples['partition'], experiment.record.dirichlet_alpha)}")
     if owners:
         lines.append(f"owners     {_describe_owners(owners)}")
     reference = metadata["reference"]
     extent = "" if reference["known"] == examples["reference"] else f", {reference['known']:,} known to each device"
     extent += ", with labels, which the algorithm sees" if reference["labels"] else ""
-    has_views = experiment.settings.feature_views > 1 or bool(list_encoders(metadata["inputs"]))
-    sizes = _describe_reference_bytes(metadata, experiment.settings.devices, has_views)
+    has_views = experiment.record.feature_views > 1 or bool(list_encoders(metadata["inputs"]))
+    sizes = _describe_reference_bytes(metadata, experiment.record.devices, has_views)
     lines.append(
         f"reference  from {reference['source']}{extent}: {sizes}"
         if examples["reference"]
         else f"reference  none; disagreement is measured on the {examples['evaluated_on']} inputs"
     )
     if examples["reference"] and not experiment.simulation.reference_bytes:
-        algorithm = experiment.settings.algorithm  # a sweep prints these lines for only one of its algorithms
+        algorithm = experiment.record.algorithm  # a sweep prints these lines for only one of its algorithms
         lines[-1] = f"reference  from {reference['source']}{extent}; {algorithm} does not send it to the devices"
     if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
         lines[-1] += f"; disagreement is measured on {sample} of its examples"
-    settings = experiment.settings
+    settings = experiment.record
     withheld = examples["reference"] and reference["source"] == "the training data" and not settings.examples_per_device
     if (
         withheld
         and settings.evaluate_on != "training"
-        and not (settings.audit or learns_from_reference(experiment.settings.entry))
+        and not (settings.audit or learns_from_reference(experiment.record.entry))
         and not experiment.simulation.reads_reference()
     ):
         remedy = "set --reference_dataset=none"
@@ -298,7 +298,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         )
     lines += [f"note       {note}" for note in metadata["notes"]] + privacy.privacy_lines(experiment)
     return lines + [
-        line for choice in enabled_measurements(experiment.settings) for line in choice.entry.opening(experiment)
+        line for choice in enabled_measurements(experiment.record) for line in choice.entry.opening(experiment)
     ]
 
 
@@ -427,7 +427,7 @@ def _describe_views(metadata: Metadata, views: int) -> list[str]:
 
 def _describe_consensus(experiment: Experiment) -> str:
     """Name the consensus rule, with the values of its parameters."""
-    settings = experiment.settings
+    settings = experiment.record
     rule = select_entry(settings.consensus, CONSENSUS)
     parts = [settings.consensus]
     for argument, name in rule.settings.items():
@@ -441,20 +441,20 @@ def _describe_consensus(experiment: Experiment) -> str:
 
 def _describe_reference_batch(experiment: Experiment) -> str:
     """Describe how many reference examples are drawn per round; an empty text if the algorithm draws none."""
-    if "reference_batch_size" not in experiment.settings.used:
+    if "reference_batch_size" not in experiment.record.used:
         return ""
     total = len(experiment.problem.reference)
     drawn = _reference_batch(experiment)
-    if "asynchronous" in experiment.settings.entry.traits:
+    if "asynchronous" in experiment.record.entry.traits:
         return f"; {drawn:,} of the {total:,} reference examples per job"
-    views = f", with the views {experiment.settings.views}" if "views" in experiment.settings.used else ""
+    views = f", with the views {experiment.record.views}" if "views" in experiment.record.used else ""
     return f"; {drawn:,} of the {total:,} reference examples per round{views}"
 
 
 def _reference_batch(experiment: Experiment) -> int:
     """Return `b`, the number of reference examples per round."""
     total = len(experiment.problem.reference)
-    return min(experiment.settings.reference_batch_size or total, total)
+    return min(experiment.record.reference_batch_size or total, total)
 
 
 def describe_results(experiment: Experiment, last: Evaluation, summary: dict, models: str) -> tuple[list[str], int]:
@@ -467,7 +467,7 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
       models: text that says how many trained models the run saves, and why any others are not saved; empty to leave
         this line out.
     """
-    settings = experiment.settings
+    settings = experiment.record
     task = TASKS[last.metric]
     scores = {last.metric: drop_nan(last.score)}
     scores |= {
@@ -503,7 +503,9 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     if summary["bytes_sent_server"]:
         sent["of which by the server"] = summary["bytes_sent_server"]
     targets = summary["target_accuracy"]
-    unit = common_unit([*sent.values(), *(met["bytes_sent_total"] + reference for met in targets.values() if met)])
+    unit = common_unit(
+        [*sent.values(), *(met["bytes_sent_total"] + met["bytes_reference"] for met in targets.values() if met)]
+    )
     rows = [
         ("ensemble", format_score(last.metric, last.ensemble_score), f"{last.metric} of the devices' mean {ensemble}"),
         ("disagreement", f"{last.disagreement:.3g}", f"mean squared distance from the mean {ensemble}"),
@@ -560,7 +562,7 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     for target, met in targets.items():
         reached = "not reached"
         if met:
-            total = format_bytes(met["bytes_sent_total"] + reference, unit)
+            total = format_bytes(met["bytes_sent_total"] + met["bytes_reference"], unit)
             reached = f"reached in round {met['round']:,}, with {total} sent in all"
             reached += "".join(
                 f", {format_simulated_time(met[f'seconds_{profile}'])} on {profile}" for profile in last.seconds

@@ -26,7 +26,7 @@ def spent_epsilons(experiment: Experiment) -> list[float]:
 
 def describe_privacy(experiment: Experiment) -> dict[str, Any]:
     """Return the privacy guarantee and what it covers, for `summary.json`; empty without DP-SGD."""
-    settings, protection = experiment.settings, experiment.problem.protection
+    settings, protection = experiment.record, experiment.problem.protection
     if protection is None:
         return {}
     rates, noise = (sharding.to_host(array) for array in (protection.rate, protection.noise_multiplier))
@@ -51,7 +51,7 @@ def describe_privacy(experiment: Experiment) -> dict[str, Any]:
 
 def describe_client_privacy(experiment: Experiment) -> dict[str, Any]:
     """Return the guarantee of `--client_epsilon`, for `summary.json`; empty without that setting."""
-    settings = experiment.settings
+    settings = experiment.record
     if (noise := servers.client_noise_multiplier(settings)) is None:
         return {}
     return {

@@ -32,7 +32,7 @@ def device_owners(experiment: Experiment) -> list[str]:
     The list is empty if the dataset names no owners, or if the algorithm trains centrally on the pooled data.
     """
     owners = experiment.facts.get("owners")
-    return owners["devices"] if owners and "pooled" not in experiment.settings.entry.traits else []
+    return owners["devices"] if owners and "pooled" not in experiment.record.entry.traits else []
 
 
 def find_scored_server_model(settings: Record) -> str:
@@ -64,7 +64,7 @@ def metrics_row(settings: Record, evaluation: Evaluation, reference: int = 0, fa
     Args:
       settings: settings of the run.
       evaluation: the evaluation.
-      reference: bytes of the reference sets that devices received before the first round.
+      reference: bytes of the reference sets that the devices have received so far.
       facts: metadata of the data, which name the encoders.
     """
     metric = evaluation.metric
@@ -119,6 +119,12 @@ def metrics_row(settings: Record, evaluation: Evaluation, reference: int = 0, fa
     }
 
 
+def tabulate_evaluation(experiment: Experiment, evaluation: Evaluation) -> dict:
+    """Return the `metrics_row` of an experiment's evaluation."""
+    reference = experiment.simulation.count_reference_bytes(evaluation)
+    return metrics_row(experiment.record, evaluation, reference, experiment.facts)
+
+
 def measurement_columns(settings: Record, evaluation: Evaluation, table: str) -> dict[str, Any]:
     """Return column → value for the measurements taken after training, such as the membership-inference attack.
 
@@ -154,7 +160,7 @@ def device_rows(experiment: Experiment, evaluation: Evaluation) -> list[dict]:
 
     In centralized training, the single model is listed as device 0.
     """
-    settings = experiment.settings
+    settings = experiment.record
     labels = _device_model_labels(settings, experiment.facts)
     rows: list[dict[str, Any]] = [
         {
@@ -190,7 +196,6 @@ def build_summary(
     state: Any,
     seconds_compile: float,
     rows: Collection[Mapping[str, Any]],
-    reference: int = 0,
 ) -> dict:
     """Return the content of `summary.json`.
 
@@ -200,29 +205,28 @@ def build_summary(
       state: state of the algorithm at that evaluation.
       seconds_compile: seconds spent compiling.
       rows: rows of `metrics.csv`, either computed in this process or read back from the file as strings.
-      reference: bytes of the reference sets that devices received before the first round.
     """
     messages = experiment.simulation.message_bytes
     parameters = experiment.population.parameter_counts()
     return {
-        "algorithm": experiment.settings.algorithm,
-        "dataset": experiment.settings.dataset,
-        "devices": experiment.settings.devices,
+        "algorithm": experiment.record.algorithm,
+        "dataset": experiment.record.dataset,
+        "devices": experiment.record.devices,
         "rounds": last.round,
-        "seed": experiment.settings.seed,
+        "seed": experiment.record.seed,
         "parameters_per_device": parameters if len(parameters) > 1 else parameters[0],
         "spectral_gap": experiment.topology.spectral_gap if messages.peer else None,
         "label_skew": experiment.facts.get("label_skew"),
         "examples_per_step": _count_examples_per_step(experiment, last.steps, state),
         **{
             name: None if value == "" else value
-            for name, value in metrics_row(experiment.settings, last, reference, experiment.facts).items()
+            for name, value in tabulate_evaluation(experiment, last).items()
             if name not in ("round", "seconds_train", "rounds_per_second")
         },
-        "learning_rate": None if has_own_learning_rate(experiment.settings.optimizer) else experiment.learning_rate,
+        "learning_rate": None if has_own_learning_rate(experiment.record.optimizer) else experiment.learning_rate,
         "consensus_step_size": experiment.consensus_step_size,
         "message_bytes": {way: kinds for way, kinds in messages._asdict().items() if kinds},
-        "target_accuracy": targets_reached(rows, experiment.settings.target_accuracies()),
+        "target_accuracy": targets_reached(rows, experiment.record.target_accuracies()),
         "seconds_compile": round(seconds_compile, 3),
         "seconds_train": round(last.seconds_train, 3),
         "device_steps_per_second": round(last.steps / last.seconds_train, 1) if last.seconds_train else None,
@@ -235,7 +239,7 @@ def _count_examples_per_step(experiment: Experiment, steps: int, state: Any) -> 
     """Return the mean number of private examples in one of the `steps` of all devices; `None` without steps."""
     if not steps:
         return None
-    if "method" in experiment.settings.entry.traits:
+    if "method" in experiment.record.entry.traits:
         return count_examples(state) / steps
     population = experiment.population
     sizes = to_host(experiment.problem.private_counts).astype(float)

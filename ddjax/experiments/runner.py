@@ -139,11 +139,11 @@ class MetricsLogger(Callback):
 
     def on_evaluation(self, run: RunState) -> Any:
         """Pass the metrics to the user's function, unless this is the last round, which `on_end` handles."""
-        return run.evaluation.round < run.experiment.settings.rounds and self._function(run.metrics)
+        return run.evaluation.round < run.experiment.record.rounds and self._function(run.metrics)
 
     def on_end(self, run: RunState) -> None:
         """Pass the final metrics to the user's function, unless training stopped before the last round."""
-        if run.evaluation.round == run.experiment.settings.rounds:
+        if run.evaluation.round == run.experiment.record.rounds:
             self._function(run.metrics)
 
 
@@ -156,7 +156,7 @@ class UndefinedScoreWarner(Callback):
 
     def on_evaluation(self, run: RunState) -> None:
         """Warn of the metrics that have undefined values for the first time."""
-        if run.evaluation.round == 0 < run.experiment.settings.rounds:
+        if run.evaluation.round == 0 < run.experiment.record.rounds:
             return
         expected = {name for name, score in run.experiment.customization.scores if score.skips_padding}
         for name in sorted(run.evaluation.undefined.keys() - self._warned - expected):
@@ -170,7 +170,7 @@ class ScheduleGuard(Callback):
     def on_evaluation(self, run: RunState) -> None:
         """Compare the counts of the schedules with the steps that the rounds allow; raise `InputError` if ahead."""
         experiment = run.experiment
-        settings = experiment.settings
+        settings = experiment.record
         is_constant = settings.learning_rate_schedule == "constant" and not settings.learning_rate_warmup
         if is_constant or ALGORITHMS.is_builtin(settings.entry.name) or has_own_learning_rate(settings.optimizer):
             return
@@ -222,7 +222,6 @@ class Run:
         self.state = run = RunState(experiment, [*map(dict, earlier_rows)], Progress(0, 0.0, 0.0), **attributes)
         self.trained = False
         self._callbacks = callbacks
-        self._reference = experiment.simulation.reference_bytes
         self._recorded: Evaluation | None = None
         self._added: dict[str, Any] = {}
         self._stored_row: Mapping[str, Any] = {}
@@ -269,10 +268,10 @@ class Run:
         run.snapshot, run.evaluation = snapshot, evaluation
         if evaluation is not self._recorded:
             self._recorded = evaluation
-            row = result_rows.metrics_row(run.experiment.settings, evaluation, self._reference, run.experiment.facts)
+            row = result_rows.tabulate_evaluation(run.experiment, evaluation)
             run.rows.append(dict(row))
             # A resumed run may be further than its last evaluation.
-            is_last = max(evaluation.round, run.progress.round) >= run.experiment.settings.rounds
+            is_last = max(evaluation.round, run.progress.round) >= run.experiment.record.rounds
             self.trained = self.notify("on_evaluation") or is_last
             self._keep_columns([name for name in run.rows[-1] if name not in row])
 
@@ -286,7 +285,7 @@ class Run:
                 continue
             value = value.item() if getattr(value, "size", 0) == 1 else value
             is_number = isinstance(value, int | float)
-            if run.name and (not is_number or name in setting_fields(run.experiment.settings)):
+            if run.name and (not is_number or name in setting_fields(run.experiment.record)):
                 raise InputError(f"a callback's column {name!r} needs one number, and a name that no setting has")
             if not is_number:
                 warn_user(f"a callback's column {name!r} is not stored, because it is not a number")
@@ -310,12 +309,12 @@ class Run:
 
     def finish(self) -> None:
         """Summarize the trained run, and take the final measurements that its settings ask for, such as `audit`."""
-        run, settings = self.state, self.state.experiment.settings
+        run, settings = self.state, self.state.experiment.record
 
         def summarize() -> dict[str, Any]:
             compiling = run.progress.seconds_compile
             ending = run.evaluation, run.snapshot.state
-            summary = result_rows.build_summary(run.experiment, *ending, compiling, run.rows, self._reference)
+            summary = result_rows.build_summary(run.experiment, *ending, compiling, run.rows)
             summary |= {name: value for name, value in self._added.items() if name not in summary}
             return summary | ({"stopped_early": True} if run.evaluation.round < settings.rounds else {})
 
@@ -325,9 +324,7 @@ class Run:
             self.notify("on_training_end")
             with waiting_for(f"measuring {', '.join(pending)}"):
                 run.evaluation = run.experiment.measure(run.snapshot.state, run.evaluation)
-            run.rows[-1] = (
-                result_rows.metrics_row(settings, run.evaluation, self._reference, run.experiment.facts) | self._added
-            )
+            run.rows[-1] = result_rows.tabulate_evaluation(run.experiment, run.evaluation) | self._added
             run.summary = summarize() | {name: run.summary[name] for name in ("models",) if name in run.summary}
             self.notify("on_end")
         except Exception, KeyboardInterrupt:

@@ -22,9 +22,9 @@ _PROBED_NUMBERS = 2**22
 def describe_weaknesses(experiment: Experiment) -> Iterator[str]:
     """Yield each warning about the algorithm that applies to the run."""
     general = (_warn_of_missing_error_feedback,)
-    texts = (warn(experiment) for warn in (*experiment.settings.entry.warnings, *general))
+    texts = (warn(experiment) for warn in (*experiment.record.entry.warnings, *general))
     yield from (f"weak setting: {text}" for text in texts if text)
-    if learns_from_reference(experiment.settings.entry):
+    if learns_from_reference(experiment.record.entry):
         yield from experiment.facts["reference"].get("mismatches", ())
 
 
@@ -32,7 +32,7 @@ def _warn_of_missing_error_feedback(experiment: Experiment) -> str:
     """Warn if parameters are compressed with a large error, but without error feedback."""
     mixer = experiment.algorithm.mixers.get("parameters")
     layer = find_layer(mixer, "compression") if mixer else None
-    may_send_other_arrays = "protocol" in experiment.settings.entry.traits
+    may_send_other_arrays = "protocol" in experiment.record.entry.traits
     if not layer or layer.wrap is not encoded or may_send_other_arrays:
         return ""
     (compressor,) = layer.arguments
@@ -58,7 +58,7 @@ def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     is_too_short = last.steps < _FEWEST_STEPS * experiment.population.size
     if last.metric != "accuracy" or not last.bytes.total or is_too_short:
         return ""
-    is_personal = "personal" in experiment.settings.entry.traits
+    is_personal = "personal" in experiment.record.entry.traits
     accuracy = np.nanmean(last.further_scores.get("balanced_accuracy", last.score))
     labels = to_host(problem.y_test)
     sizes = np.bincount(labels)
@@ -77,7 +77,7 @@ def describe_collapse(experiment: Experiment, last: Evaluation) -> str:
     simple = _score_class_means(x, labels[rows], private_examples)
     if simple - guess < 0.2 or 2 * max(scores) > simple + guess:
         return ""
-    settings = experiment.settings
+    settings = experiment.record
     suspect = f"--compressor={settings.compressor} suits it, and " if settings.compressor else ""
     return (
         f"{settings.algorithm} has failed to learn: its devices have a balanced accuracy of {accuracy:.2f}, whereas "

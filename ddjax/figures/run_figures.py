@@ -83,8 +83,9 @@ def _read_curve(folder: Path, clock: str, include: Sequence[str] = ()) -> tuple[
 
 def _megabytes_per_device(columns: Curve, devices: int) -> np.ndarray:
     """Return the cumulative traffic at each evaluation in MB per device, including sending the reference set."""
-    # Rows of earlier versions lack the bytes of the reference sets, which are the same in all rows of a run.
-    reference = np.nan_to_num(columns.get("bytes_reference", np.zeros(1))).max()
+    # Rows of earlier versions lack the bytes of the reference sets, which were the same in all rows of a run.
+    reference = columns.get("bytes_reference", np.zeros(1))
+    reference = np.nan_to_num(reference, nan=np.nan_to_num(reference).max())
     return (columns["bytes_sent_total"] + reference) / devices / 1e6
 
 

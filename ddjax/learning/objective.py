@@ -69,7 +69,9 @@ class DeviceObjective:
         """Compute `L_n`; this is `Learner.objective`."""
         distills = targets is not None
         if distills and self.shares_pass and not separate_passes:
-            return self._evaluate_in_one_pass(params, None, batch, reference, targets, None)[0]
+            return self._evaluate_in_one_pass(self.distillation_weight, params, None, batch, reference, targets, None)[
+                0
+            ]
         loss, _ = self._make_private_loss(batch, distills)(params, *self._weigh_examples(batch))
         if not distills:
             return loss
@@ -90,14 +92,16 @@ class DeviceObjective:
         step_size: Any = None,
         target_weights: jax.Array | None = None,
         recorded: list[jax.Array] | None = None,
+        weight_factor: Any = None,
     ) -> tuple[PyTree, StepInfo]:
         """Compute the gradient of `L_n`; this is `Learner.gradient`."""
+        weight = self.distillation_weight if weight_factor is None else weight_factor * self.distillation_weight
         if term and (self.protected or self.model.is_causal):
             name = "epsilon" if self.protected else "next-token prediction"
             raise InputError(f"this algorithm adds a term to the private loss, which does not work with {name}")
         distills = targets is not None
         if distills and self.shares_pass and not (term or separate_passes):
-            differentiate = jax.grad(self._evaluate_in_one_pass, has_aux=True)
+            differentiate = jax.grad(partial(self._evaluate_in_one_pass, weight), has_aux=True)
             gradients, (info, statistics) = differentiate(params, key, batch, reference, targets, mask, target_weights)
             return self.model.with_change(gradients, params, statistics), info
         gradients, statistics, info = self._differentiate_private_loss(key, params, batch, distills, term)
@@ -111,7 +115,6 @@ class DeviceObjective:
         (distance, (s, statistics)), distillation_gradient = accumulate_gradients(
             measure, self.micro_batch, start, reference, targets, share
         )
-        weight = self.distillation_weight
         if step_size is not None:  # reads no private example, so DP-SGD keeps its guarantee
             excess = distance - self._measure_least_divergence(targets, share)
             weight = limit_weight(weight, excess, self.model.trained(distillation_gradient), step_size)
@@ -254,6 +257,7 @@ class DeviceObjective:
 
     def _evaluate_in_one_pass(
         self,
+        distillation_weight: Any,
         params: PyTree,
         key: jax.Array | None,
         batch: tuple,
@@ -275,7 +279,7 @@ class DeviceObjective:
         loss = (self._make_adjusted_loss(batch, distills=True)(private_out, y) * share).sum()
         compared, s = self.task.compared(reference_out, self.temperature)
         distance = (self.divergence(compared, targets) * self._weigh_reference(reference, mask, target_weights)).sum()
-        return loss + self.distillation_weight * distance, (StepInfo(loss, distance, s), statistics)
+        return loss + distillation_weight * distance, (StepInfo(loss, distance, s), statistics)
 
 
 def _uniform_weights(reference: jax.Array, mask: jax.Array | None = None) -> jax.Array:

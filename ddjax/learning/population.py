@@ -633,6 +633,8 @@ class _DeviceTrainer(NamedTuple):
         if self.learner.step_sizes and part.targets is not None:
             # All steps of a round pull toward the same targets, so they share the limit.
             options["step_size"] = self.population.steps_per_round(part.size) * self.learner.step_sizes(count)
+        if self.learner.weight_factors and part.targets is not None:
+            options["weight_factor"] = self.learner.weight_factors(count)
         return options
 
     def _correct_gradient(self, key: jax.Array, gradient: PyTree, params: PyTree, correction: PyTree) -> PyTree:

@@ -34,6 +34,7 @@ class Origin(enum.StrEnum):
 
 
 REQUESTED = Origin.GIVEN, Origin.FLAG_FILE, Origin.STORED
+_ASKED_FOR = *REQUESTED, Origin.FORMULA
 # These values follow from the others. They are not part of a run's name, which must be known before the run is built.
 IMPLIED = Origin.FIXED, Origin.DERIVED
 
@@ -66,8 +67,15 @@ class UsedSettings(Mapping[str, Any]):
       decisions: name → `Decision`, which has the `value`, the `origin` and the `reason`.
     """
 
-    def __init__(self, decisions: Mapping[str, Decision]):
+    def __init__(self, decisions: Mapping[str, Decision], keywords: Mapping[str, Any] | None = None):
         self.decisions = dict(decisions)
+        self._keywords = keywords
+
+    def list_keywords(self) -> dict[str, Any]:
+        """Return the keywords of the request from which these values were decided."""
+        if self._keywords is not None:  # with the user's objects, of which a stored run has only the names
+            return dict(self._keywords)
+        return {name: x.value for name, x in self.decisions.items() if x.origin in _ASKED_FOR}
 
     def __getitem__(self, name: str) -> Any:
         return self.decisions[name].value
@@ -196,9 +204,8 @@ class Record(Settings):
 
     def list_keywords(self) -> dict[str, Any]:
         """Return the keywords of the request from which this record was decided."""
-        origins = *REQUESTED, Origin.FORMULA
         names = {key: field.name for key, field in select_parameters(self).items()}
-        return {names.get(key, key): x.value for key, x in self.decisions.items() if x.origin in origins}
+        return {names.get(key, key): x.value for key, x in self.decisions.items() if x.origin in _ASKED_FOR}
 
     def list_used(self) -> UsedSettings:
         """Return the settings that affect the run, except those that the backend or a reader of data chooses."""
@@ -207,7 +214,7 @@ class Record(Settings):
             decision = self.decisions.get(key) or Decision(field.default, Origin.DEFAULT)
             if (key in self.used or key in self.entry.fixed) and not field.is_automatic(decision.value):
                 decisions[field.name] = decision._replace(value=field.cast(decision.value))
-        return UsedSettings(decisions)
+        return UsedSettings(decisions, self.list_keywords())
 
     def values(self) -> dict[str, Any]:
         """Return name → JSON-compatible value, for every built-in setting and every parameter that is set."""

@@ -531,6 +531,16 @@ class Settings:
         zero_means="auto",
         destabilizes=True,
     )
+    choco_initial_step_size: float = _mixing(
+        0.0,
+        "γ₀: in round t, the step size of CHOCO-Gossip is at least γ₀ / (1 + t/50). With 0, it is always γ.",
+        default_text="0.4 for CHOCO-SGD with low_rank, otherwise 0",
+        role=Role.HYPERPARAMETER,
+        minimum=0,
+        maximum=1,
+        is_omitted_at_zero=True,
+        destabilizes=True,
+    )
     parameter_choco_step_size: float = _weight(
         0.0,
         "γ of CHOCO-Gossip for the parameters that --parameters_every exchanges. Default: --choco_step_size if you "
@@ -749,6 +759,14 @@ class Settings:
         default_text="1, or 0.5 in regression; 0 if you give --distillation_weight",
         is_omitted_at_zero=True,
     )
+    distillation_warmup: int = _strength(
+        0,
+        "Rounds in which ρ rises linearly from a tenth of its value to its value.",
+        default_text="1000 for models with hidden layers and more than ten classes, unless you give "
+        "--distillation_weight; otherwise 0",
+        unit="rounds",
+        is_omitted_at_zero=True,
+    )
     position_mask: str = _distillation(
         "",
         "Name of the input, such as attention_mask, that is 0 at the positions which distillation leaves out. It needs "
@@ -882,6 +900,13 @@ class Settings:
         "is drawn about D times early in the run. With 0, every round draws from the whole set, as in the paper.",
         default_text="16, or 48 in a regression, if devices store their targets; otherwise 0",
         minimum=0,
+        takes_sparse=True,
+    )
+    send_whole_reference: bool = _distillation(
+        False,
+        "Whether devices receive the whole reference set before the first round, instead of each example when the "
+        "window of --draws_per_example reaches it. This changes only traffic, simulated time and energy.",
+        needs_any=("draws_per_example",),
         takes_sparse=True,
     )
 

@@ -314,10 +314,11 @@ def add_simulated_time(
     totals: Totals | None,
 ) -> Evaluation:
     """Return `evaluation` with its simulated time and energy, if the simulation has a clock."""
+    count_reference = simulation.count_reference_bytes
     if isinstance(getattr(simulation.shapes.state, "activity", None), Activity):
-        return add_activity(evaluation, get_state().activity, simulation.problem.timing, simulation.reference_bytes)
+        return add_activity(evaluation, get_state().activity, simulation.problem.timing, count_reference)
     timing = simulation.timing
-    return timing.timed(evaluation, last, totals, simulation.reference_bytes) if timing else evaluation
+    return timing.timed(evaluation, last, totals, count_reference) if timing else evaluation
 
 
 def run(

@@ -159,7 +159,8 @@ class Simulation:
     ):
         self.mesh = mesh or sharding.make_device_mesh()
         self.hyperparameters = hyperparameters
-        self.reference_bytes = 0  # which all devices together receive before the first round
+        self.reference_bytes = 0  # which all devices together receive if they get the whole reference set
+        self.reference_share: Callable[[Any], float] | None = None  # evaluation → the share that they have by then
         compiles_values = compiles_values or self.mesh.is_multi_process
         is_faulty = isinstance(problem.network, Faulty)
         self._make = _AlgorithmMaker(algorithm, hyperparameters, self.mesh, compiles_values, is_faulty)
@@ -186,6 +187,11 @@ class Simulation:
         self.timing = timing and self._place(timing)
         self.shapes = Snapshot(state, info.messages, infer_totals_shapes(info, timing), 0.0)
         self._compile(self.traced)
+
+    def count_reference_bytes(self, evaluation: Any) -> int:
+        """Return the bytes of the reference set that all devices together have received up to an `Evaluation`."""
+        share = self.reference_share(evaluation) if self.reference_share else 1
+        return round(share * self.reference_bytes)
 
     def reads_reference(self) -> bool:
         """Return whether the computation of a training round reads the reference set."""

@@ -2,7 +2,7 @@
 
 import dataclasses
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -27,7 +27,8 @@ _JITTER_STREAM = 0x717E  # so that no other draw of a round has the same key
 class Timing:
     """Speed and power draw of `N` devices under `P` hardware profiles, from which time and energy are simulated.
 
-    Before the first round, all devices download the reference set at the same time, if the algorithm sends it.
+    All devices download the reference set at the same time, if the algorithm sends it: before the first round or,
+    with a growing window, in parts between the rounds. Only the first part takes a latency.
 
     Rounds are synchronous. In a round, a device computes, sends all its messages at once, and waits for its neighbours'
     messages. Device `n` begins the round at the time `t_n`, sends `S_n` bytes and receives `R_n` bytes. Below,
@@ -215,18 +216,20 @@ class Timing:
         seconds = host.receive.astype(float) * size / len(host.receive)
         return (seconds + (size > 0) * host.latency / 2).max(0), (host.radio_watts * seconds).mean(0)
 
-    def timed(self, evaluation: Any, last: Any, totals: Any, reference_bytes: int = 0) -> Any:
+    def timed(
+        self, evaluation: Any, last: Any, totals: Any, count_reference: Callable[[Any], int] = lambda _: 0
+    ) -> Any:
         """Return `evaluation` with the simulated time (`seconds`) and energy (`joules`) filled in.
 
         Args:
           evaluation: the evaluation without simulated time and energy.
           last: previous evaluation; `None` in round 0.
           totals: `Totals` of the rounds since the previous evaluation.
-          reference_bytes: what all devices together receive before the first round.
+          count_reference: evaluation → the bytes of the reference set that all devices together have by then.
         """
+        downloads = np.array(self.download(count_reference(evaluation)))
         if last is None:
-            costs = self.download(reference_bytes)
-            times, energies = (dict(zip(self.names, values.tolist(), strict=True)) for values in costs)
+            times, energies = (dict(zip(self.names, values.tolist(), strict=True)) for values in downloads)
             return evaluation._replace(seconds=times, joules=energies)
         host = jax.tree.map(np.asarray, self)
         sent, received = (
@@ -242,7 +245,8 @@ class Timing:
         computing = sum(x for stage, x in seconds.items() if stage not in itemized)
         computing += sum(jax.tree.leaves(jax.tree.map(lambda units, x: units[:, None] * x, info.operations, host.work)))
         joules = host.compute_watts * computing + host.radio_watts * (sent * host.send + received * host.receive)
-        added = {"seconds": np.asarray(totals.times).max(0), "joules": joules.mean(0)}
+        downloads -= self.download(count_reference(last))
+        added = {"seconds": np.asarray(totals.times).max(0) + downloads[0], "joules": joules.mean(0) + downloads[1]}
         return evaluation._replace(
             **{
                 name: {profile: getattr(last, name)[profile] + float(values[p]) for p, profile in enumerate(self.names)}
@@ -269,7 +273,9 @@ def _count_digests(messages: Traffic, trained: Any, rounds: int) -> tuple[Any, A
     return rounds if any(kind.startswith(RELAYED) for kind in messages.peer) else trained, earlier
 
 
-def add_activity(evaluation: Any, activity: Activity, timing: Timing | None, reference_bytes: int = 0) -> Any:
+def add_activity(
+    evaluation: Any, activity: Activity, timing: Timing | None, count_reference: Callable[[Any], int]
+) -> Any:
     """Return `evaluation` with the staleness, the updates, the time and the energy that `activity` has recorded."""
     record = jax.tree.map(to_host, activity)
     seconds, staleness = record.sums.astype(float).sum(0).tolist()
@@ -278,14 +284,15 @@ def add_activity(evaluation: Any, activity: Activity, timing: Timing | None, ref
         "staleness_max": int(record.largest_staleness),
         "updates": record.updates.tolist(),
     }
+    evaluation = evaluation._replace(activity=figures)
     if timing is None:
-        return evaluation._replace(activity=figures)
+        return evaluation
     host = jax.tree.map(lambda table: to_host(table).ravel().astype(float), timing)
     (name,) = timing.names
     radio = (
         np.array(evaluation.bytes.sent, float) * host.send + np.array(evaluation.bytes.received, float) * host.receive
     )
     joules = float((host.compute_watts * record.computing + host.radio_watts * radio).mean())
-    first_seconds, first_joules = (values.item() for values in timing.download(reference_bytes))
+    first_seconds, first_joules = (values.item() for values in timing.download(count_reference(evaluation)))
     costs = {"seconds": {name: first_seconds + seconds}, "joules": {name: first_joules + joules}}
-    return evaluation._replace(activity=figures, **costs)
+    return evaluation._replace(**costs)

@@ -38,15 +38,15 @@ def dry_run_costs(experiment: Experiment) -> Iterator[dict[str, Any]]:
     Raises:
       InputError: the algorithm's traffic depends on what the devices learn, so only training can determine it.
     """
-    settings = experiment.settings
+    settings = experiment.record
     try:
         with execution.precision_scope(settings):
             simulation = dry_run_simulation(experiment.simulation)
     except InputError as error:
         raise InputError(f"only training shows the costs of {settings.algorithm}, because {error}") from None
-    reference = experiment.simulation.reference_bytes
     plain = without_measurements(settings)  # measurements need models
-    for _, evaluation in experiment._replace(simulation=simulation, settings=plain).iterate():
+    for _, evaluation in experiment._replace(simulation=simulation, record=plain).iterate():
+        reference = experiment.simulation.count_reference_bytes(evaluation)
         yield result_rows.metrics_row(settings, evaluation, reference, experiment.facts)
 
 

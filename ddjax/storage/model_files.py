@@ -123,7 +123,7 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None, final
         saved.
       final_state: state of the algorithm at that evaluation, with which `are_scored` is determined.
     """
-    limit, state = experiment.settings.model_megabytes, experiment.simulation.shapes.state
+    limit, state = experiment.record.model_megabytes, experiment.simulation.shapes.state
     state = jax.eval_shape(functools.partial(_view_predicting_models, experiment.algorithm), state)
     if not (stacked := jax.eval_shape(_stacked_parameters, state)):
         return Selection(np.arange(0), 0, 0.0)
@@ -209,8 +209,8 @@ def _count_models(params: dict[str, Any]) -> int:
 def collect_models(experiment: Experiment, state: Any, selection: Selection) -> list[Trained]:
     """Copy the selected models to host memory. In a multi-process run, every process must call this function."""
     state = _view_predicting_models(experiment.algorithm, state)
-    settings = experiment.settings
-    groups = device_groups(experiment.settings, experiment.facts)
+    settings = experiment.record
+    groups = device_groups(experiment.record, experiment.facts)
     if experiment.algorithm.server_model:
         groups = [DeviceGroup(settings.server_model, 1)]
     owners = result_rows.device_owners(experiment)

@@ -28,7 +28,7 @@ def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
     targets = np.asarray(y)[indices[np.arange(indices.shape[1]) < sizes[:, None]]]
     column = "class"
     names = experiment.facts["classes"]
-    if privacy_level(experiment.settings):
+    if privacy_level(experiment.record):
         targets = np.zeros(len(targets), int)
         names = ["any"]
     elif experiment.facts["task"] == "own":

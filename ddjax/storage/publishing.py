@@ -13,22 +13,22 @@ from ddjax.settings.objects import object_digests
 
 def remove_private_facts(config: dict[str, Any], experiment: Experiment) -> dict[str, Any]:
     """Return a run's record without counts, notes and digests of private data, if the run has a guarantee."""
-    if not privacy_level(experiment.settings):
+    if not privacy_level(experiment.record):
         return config
     data = {name: value for name, value in config["data"].items() if name not in ("duplicates", "digest")}
     data |= {"notes": [], "files": {}}
     data["columns"] = [{name: column[name] for name in column if name != "missing"} for column in data["columns"]]
-    prefix = f"{experiment.settings.dataset}:"
+    prefix = f"{experiment.record.dataset}:"
     objects = [text for text in config.get("objects", "").split(",") if not text.startswith(prefix)]
     return config | {"data": data, "objects": ",".join(objects)}
 
 
 def record_data_digests(experiment: Experiment) -> dict[str, Any]:
     """Return the digests that `remove_private_facts` removes; with them, an attacker could test a guessed example."""
-    if not privacy_level(experiment.settings):
+    if not privacy_level(experiment.record):
         return {}
     data = {"digest": experiment.facts["digest"], "files": experiment.facts["files"]}
-    return {"data": data, "objects": object_digests(experiment.settings.values())}
+    return {"data": data, "objects": object_digests(experiment.record.values())}
 
 
 def add_data_digests(config: dict[str, Any], digests: Mapping[str, Any]) -> dict[str, Any]:

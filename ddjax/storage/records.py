@@ -45,13 +45,13 @@ def build_config(experiment: Experiment, is_stored: bool = True) -> dict:
 
     Only a run that `is_stored` spends time on the fingerprints of the user's code.
     """
-    settings = experiment.settings
+    settings = experiment.record
     metadata = experiment.facts.copy()
     if "owners" in metadata:
         owners = metadata["owners"] = metadata["owners"].copy()
         owners["devices"] = _abbreviate_names(owners["devices"])
         owners["new_devices"] = _abbreviate_names(owners["new_devices"])
-    title = "" if ALGORITHMS.is_builtin(experiment.settings.entry.name) else algorithm_title(settings.algorithm)
+    title = "" if ALGORITHMS.is_builtin(experiment.record.entry.name) else algorithm_title(settings.algorithm)
     config = {
         **store_settings(settings),
         **({SECRET_NOISE: True} if experiment.secret is not None else {}),
@@ -94,7 +94,7 @@ def _abbreviate_names(names: list[str]) -> list[str]:
 
 def _find_convolution(experiment: Experiment) -> str:
     """Return the name of the implementation of convolutions that runs; empty if no model has a convolution."""
-    settings = experiment.settings
+    settings = experiment.record
     names = [group.model for group in device_groups(settings)]
     if settings.proxy:
         names.append(settings.proxy)
@@ -155,6 +155,6 @@ def measurement_tables(experiment: Experiment, last: Evaluation) -> dict[str, st
     """Return file name → CSV text for each measurement after training that writes a table of its own."""
     return {
         f"{entry.name}.csv": csv_text(entry.table(experiment, last.measured[spec]))
-        for spec, entry, _ in enabled_measurements(experiment.settings)
+        for spec, entry, _ in enabled_measurements(experiment.record)
         if entry.table
     }

@@ -21,10 +21,9 @@ class CostMeter:
 
     def __init__(self, experiment: Experiment):
         self._experiment = experiment
-        self._reference = experiment.simulation.reference_bytes
         marks = _count_marks(open_program(experiment.simulation.traced))
         self._gradients_per_step = 1 + marks[FURTHER_GRADIENT] / max(marks[FIRST_GRADIENT], 1)
-        self._gradients_per_step *= 2 if experiment.settings.sam_radius else 1
+        self._gradients_per_step *= 2 if experiment.record.sam_radius else 1
         self._steps = np.zeros(experiment.population.size, np.int64)
         self._messages: Any = None
         self._last: Evaluation | None = None
@@ -46,18 +45,19 @@ class CostMeter:
         if population.local_epochs:  # the last minibatch of an epoch is smaller
             batch = sizes / np.ceil(sizes / batch)
         examples = (self._steps * batch).sum()
-        if "method" in self._experiment.settings.entry.traits:
+        if "method" in self._experiment.record.entry.traits:
             examples = count_examples(state)
             exchanges = int(state.counts["communications"])
-        pooled = self._experiment.settings.devices // population.size
+        reference = simulation.count_reference_bytes(self._last)
+        pooled = self._experiment.record.devices // population.size
         return {
             "gradient_evaluations": int(self._gradients_per_step * pooled * self._steps.sum()),
-            "bytes": traffic.total + self._reference,
+            "bytes": traffic.total + reference,
             "seconds": next(iter(self._last.seconds.values()), math.nan),
             "examples": int(np.rint(self._gradients_per_step * examples)),
             "communications": exchanges,
             "bits_up": 8 * sum(traffic.sent),
-            "bits_down": 8 * (traffic.server + self._reference),
+            "bits_down": 8 * (traffic.server + reference),
         }
 
 

@@ -53,7 +53,7 @@ def apply_rules(
         like = experiment.simulation
         for name, rule in formulas.items():
             # In ddjax's own settings, 0 often stands for a default, and a formula must not select that one silently.
-            is_own_parameter = fields[name].section == ADDED_SECTION and name not in experiment.settings.entry.defaults
+            is_own_parameter = fields[name].section == ADDED_SECTION and name not in experiment.record.entry.defaults
             values[name] = rule.evaluate(constants, positive=not is_own_parameter)
     if values:
         run = run._replace(settings=replace_settings(run.settings, values))
@@ -62,8 +62,8 @@ def apply_rules(
 
 def _compute_constants(experiment: Experiment, study: StudySettings) -> dict[str, Any]:
     """Return the constants that formulas may use; one that is unknown is missing or `None`."""
-    constants: dict[str, Any] = {"devices": experiment.settings.devices}
-    if "topology" in experiment.settings.used:
+    constants: dict[str, Any] = {"devices": experiment.record.devices}
+    if "topology" in experiment.record.used:
         constants["spectral_gap"] = experiment.topology.spectral_gap
     population = experiment.population
     if len(population.groups) == 1:
@@ -80,14 +80,14 @@ def _compute_omega(experiment: Experiment, params: Any) -> float | None:
     specs = _list_compressors(experiment)
     if not specs:
         return 0.0
-    if len(specs) > 1 or not has_one_model(experiment.settings.entry):
+    if len(specs) > 1 or not has_one_model(experiment.record.entry):
         return None
     return compute_variance(COMPRESSORS.parse(specs[0]).build(), params)
 
 
 def _list_compressors(experiment: Experiment) -> list[str]:
     """List the compressor that a run's settings or its mixer select, or else those that its method names."""
-    settings = experiment.settings
+    settings = experiment.record
     outline = find_outline(experiment.simulation.algorithm, experiment.problem)
     if outline and outline.plan.compressors:
         return sorted(outline.plan.compressors)

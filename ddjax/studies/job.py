@@ -83,7 +83,7 @@ class StudyJob(NamedTuple):
         """Check that the study can measure a run, and add the formula and the constants of its objective."""
         if find_ranges(run, self.study) and not estimate.takes_hyperparameters:
             raise InputError("the algorithm branches on a hyperparameter, so it cannot be tuned; give --learning_rate")
-        uses_reference = learns_from_reference(experiment.settings.entry)
+        uses_reference = learns_from_reference(experiment.record.entry)
         is_loss = run.settings.models in (LOSS, CONVEX_LOSS) or run.settings.dataset.partition(":")[0] == "quadratic"
         objective = format_objective(experiment, self.study, solve_objective(experiment, self.study))
         return estimate._replace(

@@ -165,7 +165,7 @@ def measure_runs(
     def conclude(cell: SweepRun, experiment: Experiment, trace: _Trace, note: str) -> Measured:
         facts: dict[str, Any] = _describe_graph(experiment, study) | {"endpoints": []}
         values = experiment.simulation.hyperparameters | trace.changes
-        result = {"step_size": values["learning_rate"] if "learning_rate" in experiment.settings.used else math.nan}
+        result = {"step_size": values["learning_rate"] if "learning_rate" in experiment.record.used else math.nan}
         result |= {
             f"{name}_value": values[keys.get(name, name)] for name in find_rules(cell) if name != "learning_rate"
         }
@@ -270,7 +270,7 @@ def _compare_with_devices(trace: _Trace, study: StudySettings, measure: Callable
 
 
 def _describe_graph(experiment: Experiment, study: StudySettings) -> dict[str, Any]:
-    if "topology" not in experiment.settings.used:
+    if "topology" not in experiment.record.used:
         return {"spectral_gap": [], "neighbors": [], "mixing_decay": None}
     topology = experiment.topology
     is_fitted = not (topology.network.draws or topology.network.loses_messages or study.target_error)
@@ -404,7 +404,7 @@ def compare_with_solution(
     """
     if convergence_measure(cell) is measure_averaging or cell.settings.algorithm == "centralized":
         return _distance_to_centralized(experiment.problem, coefficients), {}
-    settings = experiment.settings
+    settings = experiment.record
     rho = effective_distillation_weight(cell)
     equations = least_squares.normal_equations(experiment.problem, coefficients.shape[-1])
     directions = least_squares.identifiable_directions(equations, rho)

@@ -100,12 +100,12 @@ def view_as_devices(state: Any, devices: int) -> Any:
 
 
 def _find_model(experiment: Experiment) -> str:
-    return experiment.settings.models.partition(":")[0]
+    return experiment.record.models.partition(":")[0]
 
 
 def _explain_missing_objective(experiment: Experiment) -> str:
-    settings = experiment.settings
-    if not has_one_model(experiment.settings.entry) or len(experiment.population.groups) > 1:
+    settings = experiment.record
+    if not has_one_model(experiment.record.entry) or len(experiment.population.groups) > 1:
         return f"the devices of {settings.algorithm} have no common model"
     if default_weight_decay(settings.optimizer):
         return f"the weight decay of {settings.optimizer} is not the gradient of a penalty"
@@ -119,7 +119,7 @@ def is_convex(model: str) -> bool:
 
 
 def _explain_missing_optimum(experiment: Experiment) -> str:
-    settings = experiment.settings
+    settings = experiment.record
     name = _find_model(experiment)
     if name == LOSS:
         return "the loss was not declared with convex=True"
@@ -138,10 +138,10 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
     Raises:
       InputError: the study asks for an error that this run lacks, or cannot resolve.
     """
-    settings = experiment.settings
+    settings = experiment.record
     simulation = experiment.simulation
     name = _find_model(experiment)
-    if name in (LOSS, CONVEX_LOSS) and learns_from_reference(experiment.settings.entry):
+    if name in (LOSS, CONVEX_LOSS) and learns_from_reference(experiment.record.entry):
         raise InputError(f"{settings.algorithm} needs predictions, but a DeviceLoss makes none")
     if reason := _explain_missing_objective(experiment):
         if study.target_error:
@@ -149,7 +149,7 @@ def solve_objective(experiment: Experiment, study: StudySettings) -> SolvedObjec
         return None
     values = {key: x for key, x in simulation.hyperparameters.items() if key not in (L2_PENALTY, "nonconvex_penalty")}
     learner = open_core(simulation).source.build_population(values).groups[0].learner
-    if learner.starts and "topology" not in experiment.settings.used:
+    if learner.starts and "topology" not in experiment.record.used:
         raise InputError(f"device_starts needs an algorithm with a graph, but {settings.algorithm} has none")
     penalties = settings.weight_decay, settings.nonconvex_penalty or None
     objective = gather_objective(experiment.problem, penalties, settings.l1_penalty, study.weigh_by_examples)
@@ -252,9 +252,9 @@ def describe_other_weights(experiment: Experiment, study: StudySettings) -> str:
         text
         if is_weighted
         and (
-            experiment.settings.entry.mixes
-            or "topology" in experiment.settings.used
-            or "method" in experiment.settings.entry.traits
+            experiment.record.entry.mixes
+            or "topology" in experiment.record.used
+            or "method" in experiment.record.entry.traits
         )
         else ""
     )
@@ -264,7 +264,7 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
     """Return lines with the formula and the constants of a run's objective."""
     if not solved:
         return []
-    settings = experiment.settings
+    settings = experiment.record
     counts = np.asarray(experiment.problem.private_counts)
     mean = "weighted by their examples" if study.weigh_by_examples else "with equal weights"
     terms = {"weight_decay": "/2 ‖θ‖²", "nonconvex_penalty": " Σ θ_i²/(1 + θ_i²)", "l1_penalty": " ‖θ‖₁"}
@@ -298,7 +298,7 @@ def format_objective(experiment: Experiment, study: StudySettings, solved: Solve
 
 def _format_loss(experiment: Experiment) -> str:
     name = _find_model(experiment)
-    settings = experiment.settings
+    settings = experiment.record
     if name in (LOSS, CONVEX_LOSS):
         return "function(θ, data[n])"
     if (settings.dataset.partition(":")[0], name) == ("quadratic", "least_squares"):

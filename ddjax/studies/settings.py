@@ -29,6 +29,7 @@ DEFAULTS = {
     "batch_size": "0",
     "reference_batch_size": "0",
     "draws_per_example": "0",
+    "choco_initial_step_size": "0",
     "learning_rate": "0",
     "rounds": "0",
 }

@@ -83,11 +83,11 @@ def _bound_target(experiment: Experiment, study: StudySettings, constants: dict[
 
     They follow from `μ/2 ‖θ − θ*‖² ≤ F(θ) − F(θ*) ≤ L/2 ‖θ − θ*‖²`, with a margin, and spare most passes over the data.
     """
-    if (study.error, study.measure_at) != ("suboptimality", "mean") or experiment.settings.models == CONVEX_LOSS:
+    if (study.error, study.measure_at) != ("suboptimality", "mean") or experiment.record.models == CONVEX_LOSS:
         return 0.0, math.inf
     least = constants["global_strong_convexity"]
     most = constants["global_smoothness"]
-    is_smooth = most and not experiment.settings.l1_penalty
+    is_smooth = most and not experiment.record.l1_penalty
     return study.target_error / most if is_smooth else 0.0, 4 * study.target_error / least if least > 0 else math.inf
 
 
@@ -98,7 +98,7 @@ def count_rounds_between_checks(experiment: Experiment) -> int:
     if population.local_epochs or not population.batch_size:
         return 1
     epoch = counts.mean() / (population.batch_size * population.local_steps)
-    return max(1, int(min(epoch, experiment.settings.rounds / 1000)))
+    return max(1, int(min(epoch, experiment.record.rounds / 1000)))
 
 
 def _pad_experiments(experiments: Sequence[Experiment], count: int) -> list[Experiment]:
@@ -111,7 +111,7 @@ def _apply_changes(experiment: Experiment, changes: dict[str, float]) -> Simulat
 
 def _follows_loss(study: StudySettings, solved: SolvedObjective | None, experiment: Experiment) -> bool:
     """Return whether a growing training loss counts as divergence; a user's loss may be negative."""
-    return not (solved and study.target_error) and experiment.settings.models not in (LOSS, CONVEX_LOSS)
+    return not (solved and study.target_error) and experiment.record.models not in (LOSS, CONVEX_LOSS)
 
 
 def prepare_batch(
@@ -131,7 +131,7 @@ def prepare_batch(
         check = partial(_check_error, partial(measure_errors, solved.learner, study.measure_at), study.error)
         radii = _bound_target(experiment, study, solved.constants)
         every = count_rounds_between_checks(experiment)
-        constants = solved.objective, target, every, experiment.settings.rounds, radii
+        constants = solved.objective, target, every, experiment.record.rounds, radii
         observer = open_core(first).derived.setdefault((_check_error, study), check), constants
         totals = totals._replace(watch=None)
     error = initial_error if target else 0.0
@@ -141,7 +141,7 @@ def prepare_batch(
         loss_errors=None,  # a study reports no training loss
     )
     experiments = _pad_experiments(experiments, len(changes))
-    keys = [make_key(run.settings.seed) for run in experiments]
+    keys = [make_key(run.record.seed) for run in experiments]
     batch = Batch([*map(_apply_changes, experiments, changes, strict=True)], keys, observer)
     batch.precompile("advance", "stack", "take", totals=totals)
     if _follows_loss(study, solved, experiment):
@@ -177,7 +177,7 @@ class Trials:
         first = experiments[0].simulation
         self._batch, totals = prepare_batch(study, solved, initial_error, experiments, changes)
         pairs = zip(self._experiments, changes, strict=True)
-        states = [_apply_changes(run, change).init(make_key(run.settings.seed)) for run, change in pairs]
+        states = [_apply_changes(run, change).init(make_key(run.record.seed)) for run, change in pairs]
         if _follows_loss(study, solved, experiments[0]):
             totals = totals._replace(watch=totals.watch._replace(losses=first.begin(states[0]).watch))
         self._progress = progress

@@ -158,8 +158,8 @@ class BatchCheckpoints:
         for number, (name, run) in enumerate(runs.items()):
             experiment = run.state.experiment
             records[name] = record = {"number": number, "inputs": _identify_inputs(experiment)}
-            record["identities"] = record_identities(experiment.settings.values())  # which `Store` compares
-            record["strategies"] = {name: getattr(experiment.settings, name) for name in STRATEGIES}
+            record["identities"] = record_identities(experiment.record.values())  # which `Store` compares
+            record["strategies"] = {name: getattr(experiment.record, name) for name in STRATEGIES}
             record |= {
                 "plan": store_plan(experiment.simulation.plan),
                 **describe_backend(),

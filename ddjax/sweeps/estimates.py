@@ -110,7 +110,7 @@ def build_first_run(
 
 def estimate_experiment(experiment: Experiment) -> Estimate:
     """Estimate the costs of a built experiment."""
-    simulation, rounds = experiment.simulation, experiment.settings.rounds
+    simulation, rounds = experiment.simulation, experiment.record.rounds
     least, peak = memory.estimate_run_memory(simulation)
     program = open_program(simulation.traced)
     state = sum(map(unpadded_bytes, jax.tree.leaves(simulation.shapes.state)))
@@ -132,13 +132,13 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         experiment.tuning,
         tuple(describe_weaknesses(experiment)),
         describe_graph_notes(experiment),
-        decisions=experiment.settings.list_used().decisions,
+        decisions=experiment.record.list_used().decisions,
         round_memory=peak - least + state,
         parameters=max(population.parameter_counts()),
         free_memory=math.inf if has_unknown_memory(accelerator) else memory.available_run_memory(),
         accelerator_memory=capacity,
         takes_hyperparameters=not open_core(simulation).compiles_values,
-        overhead=rounds * per_round + _EVALUATION * (rounds // experiment.settings.eval_every + _PREPARATION),
+        overhead=rounds * per_round + _EVALUATION * (rounds // experiment.record.eval_every + _PREPARATION),
         accelerators=simulation.mesh.size,
         work=arithmetic + latency + updating,
         maps=_BASIC_MAPS + (0 if capacity else operation_count(program)),
@@ -150,7 +150,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
 
 def _estimate_workload(experiment: Experiment, divisible: float, latency: float) -> Workload:
     """Return the workload of a run, given its nominal seconds if no clients are sampled."""
-    settings = experiment.settings
+    settings = experiment.record
     population = experiment.population
     parts = min(meshes.count_training_devices(settings), max(group.size for group in population.groups))
     if settings.debug:
@@ -178,15 +178,15 @@ def estimate_flops(experiment: Experiment) -> float:
     """
     population = experiment.population
     problem = experiment.problem
-    settings = experiment.settings
+    settings = experiment.record
     example = jax.ShapeDtypeStruct((1, *problem.x.shape[1:]), problem.x.dtype)
     forward = sum(matmul_flops(jax.make_jaxpr(population.predict)(population.shapes, example)))
     max_examples = int(np.asarray(problem.private_counts).max())
     examples = population.steps_per_round(max_examples) * (population.batch_size or max_examples)
-    if "reference_batch_size" in experiment.settings.used:
+    if "reference_batch_size" in experiment.record.used:
         examples += settings.reference_batch_size or problem.reference.shape[0]
-    if "concurrency" in experiment.settings.used:  # a round trains only the devices whose updates it takes
-        examples *= (settings.buffer_size if "buffer_size" in experiment.settings.used else 1) / settings.devices
+    if "concurrency" in experiment.record.used:  # a round trains only the devices whose updates it takes
+        examples *= (settings.buffer_size if "buffer_size" in experiment.record.used else 1) / settings.devices
     evaluated = len(problem.x_test) + len(problem.reference)
     return forward * (3 * examples * settings.rounds + evaluated * (settings.rounds // settings.eval_every + 1))
 

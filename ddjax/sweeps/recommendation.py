@@ -131,7 +131,7 @@ def fit_rounds_to_limits(
         say(f"  {run.label}: {format_count(rounds[settings], 'round')} within the limits")
         if rounds[settings]:
             limited = dataclasses.replace(longest, rounds=rounds[settings], eval_every=rounds[settings])
-            operations = estimates.estimate_flops(experiment._replace(settings=limited))
+            operations = estimates.estimate_flops(experiment._replace(record=limited))
             training = sum(estimates.estimate_time_components(operations, limited.rounds, speed))
             seconds.append((training, estimates.estimate_compile_seconds(experiment)))
     if not rounds:

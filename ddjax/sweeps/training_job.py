@@ -89,11 +89,11 @@ class _RowSender(RowWriter):
         self._send(run.rows)
 
     def on_evaluation(self, run: RunState) -> None:
-        if run.evaluation.round < run.experiment.settings.rounds:
+        if run.evaluation.round < run.experiment.record.rounds:
             self.on_end(run)
 
     def add_columns(self, run: RunState, columns: Mapping[str, Any]) -> None:
-        if run.evaluation.round < run.experiment.settings.rounds:
+        if run.evaluation.round < run.experiment.record.rounds:
             self._send([{"round": run.evaluation.round, **columns}])
 
     def on_end(self, run: RunState) -> None:
@@ -299,7 +299,7 @@ class _Training:
 
     def _train_together(self, group: list[Run], width: int, pauses: Callable[[], bool]) -> None:
         experiments = [run.state.experiment for run in group]
-        settings = group[0].state.experiment.settings
+        settings = group[0].state.experiment.record
 
         def follow(progress: Progress) -> None:
             self._channel.send_progress(progress.round, progress.seconds_compile)
@@ -313,7 +313,7 @@ class _Training:
 
         for number, step in iterate_batch(
             [experiment.simulation for experiment in experiments],
-            [make_key(experiment.settings.seed) for experiment in experiments],
+            [make_key(experiment.record.seed) for experiment in experiments],
             rounds=settings.rounds,
             eval_every=settings.eval_every,
             width=width,
@@ -326,7 +326,7 @@ class _Training:
                 continue
             with self._record_failure(group[number].state.name):
                 if isinstance(step, DivergedError):
-                    step.advise(destabilizing_settings(experiments[number].settings))
+                    step.advise(destabilizing_settings(experiments[number].record))
                     raise step
                 group[number].record(*step)
                 self._finish_if_trained(group[number])
@@ -356,8 +356,8 @@ class _Training:
             if private := _format_local_test_scores(experiment, state.snapshot.state, last.metric):
                 texts["private_test.csv"] = private
             if megabytes := self._job.settings.model_megabytes:
-                settings = dataclasses.replace(experiment.settings, model_megabytes=megabytes)
-                selection = select_models(experiment._replace(settings=settings), last.score, state.snapshot.state)
+                settings = dataclasses.replace(experiment.record, model_megabytes=megabytes)
+                selection = select_models(experiment._replace(record=settings), last.score, state.snapshot.state)
                 models = collect_models(experiment, state.snapshot.state, selection)
                 texts |= format_model_files(models, settings.include)
                 summary["models"] = selection.facts()
@@ -382,7 +382,7 @@ def _format_local_test_scores(experiment: Experiment, state: Any, metric: str) -
     """
     if experiment.problem.private_test is None:
         return ""
-    with execution.precision_scope(experiment.settings):
+    with execution.precision_scope(experiment.record):
         scores = np.asarray(experiment.simulation.measure(state).private_measures)
     holders = np.asarray(experiment.problem.private_test[2])
     return csv_text({"device": device, metric: f"{score:.6g}"} for device, score in zip(holders, scores, strict=True))

@@ -212,7 +212,7 @@ class ProgressBar(Callback):
 
     def on_start(self, run: RunState) -> None:
         """Open the display."""
-        settings = run.experiment.settings
+        settings = run.experiment.record
         self._display = Display(settings.rounds, run.progress.round, settings.eval_every)
         self._opened.callback(self._display.close)
         self._opened.enter_context(observe_waits(self._display.waits))

@@ -422,7 +422,7 @@ class RunCollector(Callback):
             ]
         )
         config, summary = json.loads(records_as_stored)
-        objects = bound_objects(run.experiment.settings.models, run.experiment.settings.server_model)
+        objects = bound_objects(run.experiment.record.models, run.experiment.record.server_model)
         self.run = TrainedRun(run.folder, objects=objects, contents=Contents(config, summary, run.rows, models))
 
     def on_interrupt(self, run: RunState) -> None:
@@ -433,13 +433,8 @@ class RunCollector(Callback):
         if run.summary:  # an error after the last round, which reaches the caller
             return
         experiment = run.experiment
-        reference = run.experiment.simulation.reference_bytes
         last = evaluate_snapshot(experiment.simulation, run.snapshot, run.evaluation)
-        rows = (
-            run.rows
-            if last is run.evaluation
-            else [*run.rows, result_rows.metrics_row(experiment.settings, last, reference, experiment.facts)]
-        )
+        rows = run.rows if last is run.evaluation else [*run.rows, result_rows.tabulate_evaluation(experiment, last)]
         compiling = run.progress.seconds_compile
-        summary = result_rows.build_summary(experiment, last, run.snapshot.state, compiling, rows, reference)
+        summary = result_rows.build_summary(experiment, last, run.snapshot.state, compiling, rows)
         self.on_end(dataclasses.replace(run, evaluation=last, rows=rows, summary=summary | {"interrupted": True}))

@@ -96,7 +96,7 @@ class Checkpointer(Callback):
     def on_evaluation(self, run: RunState) -> None:
         """Save a checkpoint if one is due; after those of `checkpoint_minutes`, so that `resume` repeats nothing."""
         round = int(run.snapshot.state.round)
-        settings = run.experiment.settings
+        settings = run.experiment.record
         every = settings.checkpoint_every
         # Repeating the last rounds with new secret noise would give a second model, and spend ε again.
         is_unrepeatable = run.experiment.secret is not None and self._folder.checkpoints.latest() is not None
@@ -130,7 +130,7 @@ class TensorBoardWriter(RowWriter):
 
     def on_end(self, run: RunState) -> None:
         """Log the measurements that were taken after the last round."""
-        columns = result_rows.measurement_columns(run.experiment.settings, run.evaluation, "columns")
+        columns = result_rows.measurement_columns(run.experiment.record, run.evaluation, "columns")
         self._scalars.add({"round": run.evaluation.round, **columns})
 
 

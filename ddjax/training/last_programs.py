@@ -33,8 +33,8 @@ class LastPrograms:
     def keep(self, experiment: Experiment) -> None:
         """Replace the simulation by that of an experiment, unless its programs may depend on files or a user's code."""
         simulation = experiment.simulation
-        has_files = experiment.facts.get("pretrained") or experiment.settings.weights
-        if has_files or not _has_only_builtin_code(experiment.settings):
+        has_files = experiment.facts.get("pretrained") or experiment.record.weights
+        if has_files or not _has_only_builtin_code(experiment.record):
             return
         if count_constant_bytes(simulation) <= _MOST_BYTES:
             self._entry = jax.config.values, drop_data(simulation)

@@ -112,7 +112,7 @@ class _AutotuneAdvice(Callback):
         self._say, self._decided = say, False
 
     def on_progress(self, run: RunState) -> None:
-        settings, progress = run.experiment.settings, run.progress
+        settings, progress = run.experiment.record, run.progress
         if self._decided or settings.autotune or progress.seconds_train < 10:
             return
         self._decided = True
@@ -264,7 +264,7 @@ def _train(
         lines.append(f"  resumed    at round {first_round:,}{reason}")
     caller.say("\n".join(lines))
     idle = describe_idle_settings(settings, request.present)
-    zeros = describe_replaced_zeros(experiment.settings, request.present)
+    zeros = describe_replaced_zeros(experiment.record, request.present)
     for warning in (*idle, *zeros, *describe_weaknesses(experiment)):
         caller.warn(warning)
 
@@ -272,7 +272,7 @@ def _train(
     summary = None
     writes = folder if jax.process_index() == 0 else None
     board = writes.path / "tensorboard" if writes and settings.tensorboard else None
-    scalars = Scalars(board, experiment.settings.list_used())
+    scalars = Scalars(board, experiment.record.list_used())
     saver = Checkpointer(folder) if folder else None
     stored = [FolderWriter(folder), TensorBoardWriter(scalars), saver] if folder and saver else []
     observers = [PhaseTimer(clock), _AutotuneAdvice(caller.say), UndefinedScoreWarner(caller.warn)]
@@ -296,7 +296,7 @@ def _train(
 def _run_to_end(run: Run, saver: Checkpointer | None, interrupted: Callable[[], bool]) -> dict[str, Any] | None:
     """Train a run and take its final measurements; return its summary, or `None` if it was interrupted."""
     experiment = run.state.experiment
-    timer = SaveTimer(experiment.settings.checkpoint_minutes if saver else 0)
+    timer = SaveTimer(experiment.record.checkpoint_minutes if saver else 0)
     with contextlib.closing(run):
         run.notify("on_start")
         while not timer.train_until_due([run], run.train, interrupted):

@@ -120,7 +120,7 @@ def test_the_default_of_a_parameter_can_decide_what_a_rule_calls():
 
     rule = ddjax.consensus_rule(repeats)
     assert "polyak_limit" not in check_settings(plain_record(consensus=rule)).used
-    assert "polyak_limit" not in build(**RUN, consensus=rule).settings.used
+    assert "polyak_limit" not in build(**RUN, consensus=rule).settings
 
 
 def test_a_rule_without_targets_gets_no_warning_that_they_lag():

@@ -90,8 +90,8 @@ def test_a_module_that_registers_an_algorithm_can_be_reloaded(monkeypatch):
     Path("my_algorithm.py").write_text(ALGORITHM.format("local"), "utf-8")
     importlib.reload(module)
     del sys.modules["my_algorithm"]
-    assert build(**SMALL | {"algorithm": "mine"}).settings.entry.build is ddjax.local
-    assert build(first.settings).settings.entry.build is ddjax.dsgd
+    assert build(**SMALL | {"algorithm": "mine"}).record.entry.build is ddjax.local
+    assert build(first.settings).record.entry.build is ddjax.dsgd
 
 
 def test_an_identity_covers_the_attributes_that_the_code_reads(monkeypatch):
@@ -136,7 +136,7 @@ def test_settings_take_the_keywords_of_train():
         learning_rate=None, metrics=["f1_macro", "confusion"], output_dir=Path("a"), optimizer=optax.adam(0.1),
     )  # fmt: skip
     experiment = build(request)
-    settings = experiment.settings
+    settings = experiment.record
     assert (settings.devices, settings.partition, settings.rounds, settings.logit_adjustment) == (3, "natural", 7, 1)
     assert (settings.learning_rate, settings.metrics, settings.output_dir) == (0, "f1_macro+confusion", "a")
     assert experiment.population.parameter_counts() == [5 * 3 + 4 * 4]

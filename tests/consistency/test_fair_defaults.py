@@ -98,9 +98,7 @@ def test_a_longer_run_begins_with_the_shorter_one_and_an_extended_run_equals_it(
     "keywords", [{"dataset": (X, Y), "models": "mlp_4"}, {"algorithm": "choco", "compressor": "low_rank:1"}]
 )
 def test_no_decided_value_depends_on_the_rounds(keywords):
-    records = [
-        dict(build(**{"models": "linear"} | keywords, rounds=n).settings.list_used(), rounds=0) for n in (9, 100, 9000)
-    ]
+    records = [dict(build(**{"models": "linear"} | keywords, rounds=n).settings, rounds=0) for n in (9, 100, 9000)]
     assert records[0] == records[1] == records[2]
 
 

@@ -38,7 +38,7 @@ EXCEPTIONS |= {(name, "compressor"): "it compresses by default" for name in ("ef
 
 def measure(experiment, evaluation=None):
     """Return the numbers in the last row of `metrics.csv`, without the wall-clock times."""
-    row = metrics_row(experiment.settings, evaluation or experiment.run()[-1])
+    row = metrics_row(experiment.record, evaluation or experiment.run()[-1])
     wall = ("seconds_train", "rounds_per_second", "staleness_mean", "staleness_max")
     return {name: float(value) for name, value in row.items() if value != "" and name not in wall}
 

@@ -81,13 +81,13 @@ SPECIAL = [
 def test_giving_the_derived_values_repeats_a_run_exactly(algorithm, changes):
     keywords = leave_open(algorithm, **changes)
     first = build(**keywords)
-    used = first.settings.list_used()
+    used = first.settings
     for name, decision in used.decisions.items():
         follows_first_mixer = name in ("compressor", "choco_step_size") and "parameters_every" in changes
         if decision.origin is Origin.DERIVED and not follows_first_mixer:
-            assert dict(build(**keywords | {name: decision.value}).settings.list_used()) == dict(used), name
+            assert dict(build(**keywords | {name: decision.value}).settings) == dict(used), name
     second = build(**used)
-    assert dict(second.settings.list_used()) == dict(used)
+    assert dict(second.settings) == dict(used)
     last, repeated = first.run()[-1], second.run()[-1]
     np.testing.assert_array_equal(last.score, repeated.score)
     np.testing.assert_equal((last.loss, last.bytes.total), (repeated.loss, repeated.bytes.total))  # NaN without steps

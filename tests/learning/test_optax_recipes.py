@@ -23,7 +23,7 @@ SMALL = {"algorithm": "fedavg", "models": "linear", "devices": 4, "rounds": 10, 
     ],
 )
 def test_fine_tuning_begins_where_the_warmup_ends(settings, step):
-    assert find_end_of_warmup(build(**SMALL | settings).settings, 2) == step
+    assert find_end_of_warmup(build(**SMALL | settings).record, 2) == step
 
 
 def test_fine_tuning_after_a_warmup_from_zero_changes_the_models():

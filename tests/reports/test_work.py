@@ -6,11 +6,14 @@ import re
 import numpy as np
 import pandas as pd
 import pytest
+from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.errors import InputError
 from ddjax.experiments.construction.rules import Sources, decide
+from ddjax.reports.read import read_results
+from ddjax.reports.work import describe_work, measure_work
 from ddjax.settings.equal_work import check_equal_work, select_work
 from ddjax.settings.record import mark_given
 
@@ -111,3 +114,19 @@ def test_a_study_states_the_steps_that_the_user_asked_for():
     for text in str(study), study.latex(), study.figure().caption, ddjax.plot(study).caption:
         ratio = re.search(r"SCAFFOLD[^;.]* took (\S+) times the steps", text)[1]
         np.testing.assert_allclose(float(ratio), counts["scaffold"] / counts["extra"], rtol=0.05)
+
+
+@pytest.mark.second_tier("exhaustive")
+def test_any_two_algorithms_get_a_statement_if_and_only_if_their_counted_steps_or_examples_differ():
+    runs = {name: ddjax.train(**base_settings(name), verbose=False) for name in ALGORITHMS.own}
+    works, counts = {}, {}
+    for name, run in runs.items():
+        (works[name],) = measure_work(read_results([run])).to_dict("records")
+        steps = run.summary["device_steps"] / run.summary["rounds"]
+        examples = steps * (run.summary["examples_per_step"] or 0) / run.summary["devices"]
+        counts[name] = np.array([steps if name == "centralized" else steps / run.summary["devices"], examples])
+    for pair in itertools.permutations(runs, 2):
+        first, second = (counts[name] for name in pair)
+        work = pd.DataFrame([works[name] for name in pair], [*pair]).dropna(subset="steps")
+        is_unequal = first.all() and second.all() and (np.maximum(first / second, second / first) > 1.1).any()
+        assert bool(describe_work([work])) == is_unequal, pair

@@ -40,7 +40,7 @@ CASES = {name: {"algorithm": name} for name in distinct_algorithms()} | FEATURES
 
 def list_rows(settings):
     experiment = build(**settings)
-    rows = pd.DataFrame([metrics_row(experiment.settings, evaluation) for evaluation in experiment.run()])
+    rows = pd.DataFrame([metrics_row(experiment.record, evaluation) for evaluation in experiment.run()])
     return rows.drop(columns=["seconds_train", "rounds_per_second"]).replace("", np.nan).astype(float)
 
 

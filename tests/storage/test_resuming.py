@@ -136,16 +136,16 @@ def test_a_corrected_reading_is_named(tmp_path):
     table.write_text("\n".join(["day,pay,label", *lines]), "utf-8")
     built = build(settings(*FAST, f"--dataset={table}", "--target_column=label"))
     config = json.loads(json.dumps(records.build_config(built)))
-    assert check_data(built.settings, built.facts, config) == ""
+    assert check_data(built.record, built.facts, config) == ""
     config["data"]["digest"] = f"data 0, {config['data']['digest'].split(', ')[1]}"
     now = config["data"]["standardized"]["inputs"]["offset"][1]
     config["data"]["standardized"]["inputs"]["offset"][1] = 1.5
     with pytest.raises(InputError, match=f"'pay' was read as numbers around 1.5, and is now read .* around {now:.6g}"):
-        check_data(built.settings, built.facts, config)
+        check_data(built.record, built.facts, config)
     config["data"]["columns"][0] |= {"kind": "category", "categories": ["1", "2"]}
     config["data"]["standardized"]["inputs"]["offset"] = [0, 0, now]
     with pytest.raises(InputError, match=r"'day' was read as 2 categories \(1, 2\), and is now read as numbers"):
-        check_data(built.settings, built.facts, config)
+        check_data(built.record, built.facts, config)
 
 
 @pytest.mark.slow

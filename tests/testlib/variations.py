@@ -21,6 +21,7 @@ from ddjax.models import by_name
 from ddjax.settings.checks import check_settings
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.parameters import list_shipped_fields
+from ddjax.simulation import Evaluation
 from ddjax.simulation.metrics import evaluate_algorithm
 from ddjax.simulation.simulation import open_core
 from testlib.records import plain_record
@@ -94,6 +95,7 @@ VARIATIONS = {
     "link_rates": ("2:2", {}),
     "clock": ("lan", {}),
     "draws_per_example": (2, {"reference_batch_size": 4}),  # a batch of all examples has no window
+    "send_whole_reference": (True, {"reference_batch_size": 4, "draws_per_example": 2}),
     "byzantine": ("flip:0.25", {}),
     "mixing": ("median", {}),
     "parameter_mixing": ("median", {"parameters_every": 1}),
@@ -293,7 +295,7 @@ def _describe_program(closed, inputs):
 
 def describe_run(experiment):
     """Yield, without compiling, everything that determines a run's results; the cheap parts come first."""
-    simulation, settings = experiment.simulation, experiment.settings
+    simulation, settings = experiment.simulation, experiment.record
     key, state = jax.random.key(settings.seed), simulation.shapes.state
     inputs = simulation.problem, simulation.hyperparameters
 
@@ -303,6 +305,8 @@ def describe_run(experiment):
     noise_key = None if simulation.problem.protection is None else key
     yield "round", _describe_program(simulation.traced.jaxpr, (key, state, *inputs, noise_key))
     yield "bytes", simulation.message_bytes
+    start = Evaluation(0, "", np.zeros(0), 0.0, 0.0, 0.0, 0.0, 0, None, 0.0)
+    yield "reference", simulation.count_reference_bytes(start)
     yield "time", jax.tree.map(_describe_array, simulation.timing)
     yield "measurements", [choice.spec for choice in enabled_measurements(settings)]
     with jax.enable_x64(settings.precision == "float64"), jax.set_mesh(simulation.mesh):

@@ -176,7 +176,7 @@ def beer(s: Any, net: Operations, step_size: float, choco_step_size: float) -> d
 
 
 def _warn_of_biased_lead(run: Any) -> str:
-    spec = run.settings.compressor
+    spec = run.record.compressor
     if not COMPRESSORS.parse(spec).build().shrinks:
         return ""
     return f"lead needs an unbiased compressor, and usually diverges with {spec}; use bits:4, or --algorithm=beer"

@@ -160,8 +160,8 @@ def _trace_operations(
 
 
 def _warn_of_idle_graph(run: Any) -> str:
-    settings = run.settings.without_implied()
+    settings = run.record.without_implied()
     has_given_graph = any(getattr(settings, key) != getattr(type(settings), key) for key in ON_GRAPH)
-    if "topology" in run.settings.used and has_given_graph and not run.simulation.message_bytes.peer:
-        return f"{run.settings.algorithm} does not call net.mix, so the graph has no effect"
+    if "topology" in run.record.used and has_given_graph and not run.simulation.message_bytes.peer:
+        return f"{run.record.algorithm} does not call net.mix, so the graph has no effect"
     return ""

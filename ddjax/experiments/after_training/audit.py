@@ -181,7 +181,7 @@ def _with_adam(learner: Learner) -> Learner:
 
 def _describe_audit_power(run: Experiment) -> Iterator[str]:
     """If the run uses DP-SGD, yield a line that tells the user whether the audit is strong enough to refute `ε`."""
-    settings, problem = run.settings, run.problem
+    settings, problem = run.record, run.problem
     if not settings.epsilon:
         return
     if infer_task(problem.y) is not CLASSIFICATION:
@@ -214,7 +214,7 @@ _ADVANTAGE = Measure(
 
 
 def _measure_audit(run: Experiment, state: PyTree, last: Evaluation) -> Audit:
-    return run_membership_audit(run.settings, run.simulation, run.population, state)
+    return run_membership_audit(run.record, run.simulation, run.population, state)
 
 
 def _result_columns(metric: str, result: Audit | None) -> dict[str, Any]:
@@ -225,10 +225,10 @@ def _result_columns(metric: str, result: Audit | None) -> dict[str, Any]:
 def _summary_lines(run: Experiment, metric: str, result: Audit) -> Iterator[tuple[str, str, str]]:
     interval = f"95 % interval {result.advantage_low:.3f} to {result.advantage_high:.3f}"
     yield "audit", f"{result.advantage:.3f}", f"advantage of a membership-inference attack, {interval}"
-    if run.settings.epsilon or result.epsilon:
+    if run.record.epsilon or result.epsilon:
         yield "", f"{result.epsilon:.2g}", "empirical lower bound on ε"
-    if 0 < run.settings.epsilon < result.epsilon:
-        yield "", "", f"so the guarantee of --epsilon={run.settings.epsilon:g} is violated"
+    if 0 < run.record.epsilon < result.epsilon:
+        yield "", "", f"so the guarantee of --epsilon={run.record.epsilon:g} is violated"
 
 
 MEASUREMENTS.add(

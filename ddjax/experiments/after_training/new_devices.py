@@ -163,7 +163,7 @@ def _distill_new_devices(
 
 
 def _measure_new_devices(run: Experiment, state: Any, last: Evaluation) -> float:
-    return score_new_devices(run.settings, run.simulation, run.population, state, last.steps, run.facts)
+    return score_new_devices(run.record, run.simulation, run.population, state, last.steps, run.facts)
 
 
 def _report_labels(name: str) -> tuple[str, str, str]:

@@ -17,7 +17,7 @@ from ddjax.simulation.summaries import drop_nan, format_score, score_statistics
 
 
 def _measure_personalized(run: Experiment, state: Any, last: Evaluation) -> np.ndarray:
-    settings = run.settings
+    settings = run.record
     first_step = find_end_of_warmup(settings, run.population.steps_per_round(run.problem.private_indices.shape[1]))
     return evaluate_personalized(run.simulation, state, settings.seed, settings.personal_steps, first_step)
 

@@ -89,7 +89,7 @@ class _Experiment(Protocol):
     @property
     def population(self) -> Population: ...
     @property
-    def settings(self) -> Record: ...
+    def record(self) -> Record: ...
 
 
 def autotune[E: _Experiment](
@@ -110,7 +110,7 @@ def autotune[E: _Experiment](
     Raises:
       InputError: the experiment does not fit into memory with the default strategies.
     """
-    settings = default.settings
+    settings = default.record
     names = [name for name in STRATEGIES if name in settings.used and not getattr(settings, name)]
     if settings.resume:  # a checkpoint counts messages by link or in a matrix, as the mixing strategy stores the graph
         names = [name for name in names if name != "mixing_product"]
@@ -161,7 +161,7 @@ class _Search[E: _Experiment]:
         self._tried: list[Strategies] = []
         self._mesh = default.simulation.mesh
         self._programs = {_identify_program(default)}
-        self._state = default.simulation.init(jax.random.key(default.settings.seed))
+        self._state = default.simulation.init(jax.random.key(default.record.seed))
         self._copy = jax.jit(lambda state: jax.tree.map(jnp.copy, state), out_shardings=default.simulation.layout)
         self._prepare(default)
         self._rounds = 1
@@ -177,7 +177,7 @@ class _Search[E: _Experiment]:
     def _time(self, experiment: E, rounds: int) -> float:
         """Run the experiment's first `rounds` rounds, and return the seconds that the slowest process takes."""
         simulation = experiment.simulation
-        key = jax.random.key(experiment.settings.seed)
+        key = jax.random.key(experiment.record.seed)
         state, totals = jax.block_until_ready((self._copy(self._state), simulation.zeros()))
         start = time.perf_counter()
         jax.block_until_ready(simulation.advance(key, state, totals, rounds))
@@ -270,7 +270,7 @@ class _Search[E: _Experiment]:
 def _try_strategies(search: _Search) -> None:
     """Time plausible alternatives to the default strategies, beginning with the settings that matter most."""
     simulation = search.best.simulation
-    settings = search.best.settings
+    settings = search.best.record
     used = settings.used
     convolutional = any(MODELS[group.model].convolutional for group in device_groups(settings))
     devices = math.ceil(max(group.size for group in search.best.population.groups) / simulation.mesh.size)
@@ -322,7 +322,7 @@ def _offers_cuda_graph(simulation: Simulation) -> bool:
 
 def _identify_program(experiment: _Experiment) -> str:
     """Return a hash of a round's operations and array shapes; hyperparameters and data values do not affect it."""
-    simulation, settings = experiment.simulation, experiment.settings
+    simulation, settings = experiment.simulation, experiment.record
     outline = [*outline_program(open_program(simulation.traced))]
     shapes = [(leaf.shape, str(leaf.dtype)) for leaf in jax.tree.leaves(simulation.shapes.state)]
     work = outline, shapes, settings.topology, settings.precision, settings.cuda_graph

@@ -53,6 +53,7 @@ from ddjax.experiments.construction.profiles import load_profiles
 from ddjax.experiments.construction.rules import Sources, Stage, apply_rules, decide, imply_again
 from ddjax.experiments.construction.sparse import attach_sparse_models
 from ddjax.experiments.construction.timing import build_timing
+from ddjax.experiments.construction.window import find_reference_share
 from ddjax.learning import Population, calibrate_dp_noise, infer_task
 from ddjax.learning.layers import mark_last_layer
 from ddjax.learning.private_steps import check_losses_unused, count_private_steps
@@ -64,7 +65,7 @@ from ddjax.settings.checks import check_entries, check_settings, destabilizing_s
 from ddjax.settings.fields import builtin_fields
 from ddjax.settings.measurements import enabled_measurements
 from ddjax.settings.objects import bind_components
-from ddjax.settings.record import REQUESTED, ObjectiveSettings, Record, mark_given
+from ddjax.settings.record import REQUESTED, ObjectiveSettings, Record, UsedSettings, mark_given
 from ddjax.settings.settings import Settings
 from ddjax.settings.usage import is_timed
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
@@ -98,7 +99,7 @@ class Experiment(NamedTuple):
     """An experiment that is ready to run.
 
     Attributes:
-      settings: the record of the run, with the values that ddjax has decided.
+      record: all settings, as ddjax has decided them; those that the run does not use have their defaults.
       algorithm: algorithm to run.
       problem: data and graph, with all arrays on the accelerators.
       simulation: compiled simulation of the algorithm on the problem.
@@ -115,7 +116,7 @@ class Experiment(NamedTuple):
       recipe: what the algorithm was built from, with which `changes.traces` builds and traces it again.
     """
 
-    settings: Record
+    record: Record
     algorithm: Algorithm
     problem: Problem
     simulation: Simulation
@@ -130,25 +131,30 @@ class Experiment(NamedTuple):
     secret: int | None = None
 
     @property
+    def settings(self) -> UsedSettings:
+        """The value of each setting that the run uses, as `TrainedRun.settings` has it; other names are refused."""
+        return self.record.list_used()
+
+    @property
     def learning_rate(self) -> float:
         """Learning rate `η`, given by the user or chosen automatically."""
-        return self.settings.learning_rate or SGD_RATE
+        return self.record.learning_rate or SGD_RATE
 
     @property
     def consensus_step_size(self) -> float | None:
         """Step size `ζ` of the consensus, given by the user or chosen automatically; `None` if the run has none."""
-        return self.settings.consensus_step_size if "consensus_step_size" in self.settings.used else None
+        return self.record.consensus_step_size if "consensus_step_size" in self.record.used else None
 
     def with_secret_noise(self) -> Experiment:
         """Return the experiment with a new `secret`, if it has differential privacy; all processes must call this."""
-        if not inputs.privacy_level(self.settings):
+        if not inputs.privacy_level(self.record):
             return self
         secret = broadcast_from_first_process(lambda: str(secrets.randbits(64)), self.simulation.mesh)
         return self._replace(secret=int(secret))
 
     def _make_key(self) -> jax.Array:
         if self.secret is None:
-            return make_key(self.settings.seed)
+            return make_key(self.record.seed)
         high, low = np.uint32(divmod(self.secret, 2**32))  # `jax.random.key` would keep only 32 bits
         return jax.random.fold_in(jax.random.key(high), low)
 
@@ -172,7 +178,7 @@ class Experiment(NamedTuple):
         If `measure` is true, the last evaluation also includes the post-training measurements (see the method
         `measure`). See `simulation.iterate` for the other arguments and for errors.
         """
-        settings = self.settings
+        settings = self.record
         steps = iterate(
             self.simulation,
             key=self._make_key(),
@@ -192,8 +198,8 @@ class Experiment(NamedTuple):
 
     def measure(self, state: Any, last: Evaluation) -> Evaluation:
         """Take the enabled post-training measurements, such as `audit`, and add them to the evaluation `last`."""
-        with execution.precision_scope(self.settings), _advise_on_divergence(self.settings):
-            measured = {choice.spec: choice.build(self, state, last) for choice in enabled_measurements(self.settings)}
+        with execution.precision_scope(self.record), _advise_on_divergence(self.record):
+            measured = {choice.spec: choice.build(self, state, last) for choice in enabled_measurements(self.record)}
         return last._replace(measured=measured)
 
 
@@ -208,7 +214,7 @@ def _advise_on_divergence(settings: Record) -> Iterator[None]:
 
 
 def build(
-    settings: Settings | None = None,
+    settings: Settings | UsedSettings | None = None,
     mesh: jax.sharding.Mesh | None = None,
     like: Simulation | None = None,
     entering: Callable[[str], None] = lambda phase: None,
@@ -396,6 +402,7 @@ class _Assembler(NamedTuple):
         make, simulation = self._find_simulation(settings, problem, placed, speeds)
         is_sent = "reference_at_server" not in settings.entry.traits and simulation.reads_reference()
         simulation.reference_bytes = self.facts["reference"]["bytes_to_distribute"] if is_sent else 0
+        simulation.reference_share = find_reference_share(settings, len(problem.reference))
         return Experiment(
             settings,
             make(self.hyperparameters),
@@ -467,18 +474,16 @@ class _Assembler(NamedTuple):
         def rebuild_algorithm(settings: Record) -> Algorithm:
             return factory.build_algorithm(settings, self.shapes, facts["outputs"], self.groups, self.hyperparameters)
 
-        notes = optimizers.check_state(
-            experiment.settings, experiment.population, experiment.problem, rebuild_algorithm
-        )
+        notes = optimizers.check_state(experiment.record, experiment.population, experiment.problem, rebuild_algorithm)
         facts["notes"] = [*facts["notes"], *notes]
-        for choice in enabled_measurements(experiment.settings):
+        for choice in enabled_measurements(experiment.record):
             choice.entry.check(experiment)
 
     def change_strategies(
         self, experiment: Experiment, problem: Problem, mixer: Mixer | None, changes: Strategies
     ) -> Experiment:
         """Build the experiment again with other execution strategies; `problem` is its copy on the host."""
-        changed = record_strategies(experiment.settings, changes)
+        changed = record_strategies(experiment.record, changes)
         if "mixing_product" not in changes:
             return self.assemble(changed, experiment.topology, problem, experiment.problem)
         graph = factory.build_run_topology(changed, mixer)
@@ -506,7 +511,7 @@ def _record_pretrained_models(settings: Record, facts: data.Metadata) -> None:
 
 def _check_shared_heads(experiment: Experiment) -> None:
     """Refuse to share a last layer, or its inputs, if these inputs are the features of different encoders."""
-    settings = experiment.settings
+    settings = experiment.record
     if "head" not in settings.entry.traits or not list_encoders(experiment.facts["inputs"]):
         return
     marks = (
@@ -621,7 +626,7 @@ def trace_private_steps(experiment: Experiment) -> int:
     for program in first, later:
         check_losses_unused(program)
     devices = experiment.population.size
-    return count_private_steps(first, devices, 1) + count_private_steps(later, devices, experiment.settings.rounds)
+    return count_private_steps(first, devices, 1) + count_private_steps(later, devices, experiment.record.rounds)
 
 
 def current_input_digest(settings: Record) -> str:
@@ -642,8 +647,8 @@ def current_input_digest(settings: Record) -> str:
 
 def load_reference_labels(experiment: Experiment) -> np.ndarray:
     """Divide the data again to get the labels of the reference set, which the problem hides from algorithms."""
-    settings = imply_again(experiment.settings)  # as they were when the data were read
-    if settings.reference_dataset and "reference_dataset" in experiment.settings.used:
+    settings = imply_again(experiment.record)  # as they were when the data were read
+    if settings.reference_dataset and "reference_dataset" in experiment.record.used:
         raise InputError("the reference set has labels only if it is split from the training data")
     with execution.precision_scope(settings):
         problem, facts = inputs.prepare_inputs(settings, experiment.topology, 1, keeps_labels=True)

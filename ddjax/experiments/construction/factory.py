@@ -274,6 +274,9 @@ def build_population(
         )
         if "polyak_limit" in values and not learner.shares_pass:  # one pass gives no gradient of the divergence alone
             learner = learner._replace(step_sizes=limit_step_sizes)
+        if "distillation_warmup" in values:
+            factors = functools.partial(_warm_up_weight, steps, values["distillation_warmup"])
+            learner = learner._replace(weight_factors=factors)
         learner = _wrap_learner(learner, settings, custom, values, pooled, black)
         return with_some_weights(learner, values["weights"][name]) if name in values.get("weights", ()) else learner
 
@@ -302,6 +305,12 @@ def build_population(
         _epoch_width=custom.epoch_width,
         _shared_shapes=(members, compute_once(architectures, dict)),
     )
+
+
+def _warm_up_weight(steps: int, rounds: Any, count: jax.Array) -> jax.Array:
+    """Return the factor of the distillation weight after `count` steps, in a warm-up of `rounds` with these `steps`."""
+    round = count // steps
+    return jnp.where(round < rounds, 0.1 + 0.9 * round / jnp.maximum(rounds, 1), 1)
 
 
 def _build_local_optimizer(

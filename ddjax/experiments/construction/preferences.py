@@ -68,6 +68,17 @@ def prefer_error_feedback(settings: Record) -> Preferences:
 
 
 @_as_rule
+def prefer_early_gossip(settings: Record) -> Preferences:
+    """Yield the initial step size of CHOCO-SGD with low-rank messages."""
+    is_dsgd = settings.entry.build is ALGORITHMS.own["dsgd"].build
+    if is_dsgd and settings.compressor and COMPRESSORS.parse(settings.compressor).entry is COMPRESSORS.own["low_rank"]:
+        yield (
+            "choco_initial_step_size",
+            Preference(0.4, "the stable step size mixes low-rank messages too slowly at first"),
+        )
+
+
+@_as_rule
 def prefer_adam(settings: Record) -> Preferences:
     """Yield Adam and its learning rate for models with embeddings."""
     entry = settings.entry

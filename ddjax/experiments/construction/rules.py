@@ -71,6 +71,7 @@ RULES: tuple[tuple[Stage, Callable[[Record, Any], Decisions]], ...] = (
     (Stage.ENTRIES, implied.fill_algorithm_defaults),
     (Stage.REQUEST, preferences.prefer_for_algorithm),
     (Stage.REQUEST, preferences.prefer_error_feedback),
+    (Stage.REQUEST, preferences.prefer_early_gossip),
     (Stage.REQUEST, preferences.prefer_adam),
     (Stage.ENTRIES, implied.follow_algorithm),
     (Stage.ENTRIES, implied.fill_component_defaults),

@@ -99,3 +99,8 @@ def name_earlier_time_constants(flags: Mapping[str, Any]) -> dict[str, str]:
     specs = {name: flags[name] for name in SCHEDULE_SETTINGS if flags.get(name)}
     named = {name: name_time_constant(spec, max(flags["rounds"] / 10, 1)) for name, spec in specs.items()}
     return {name: spec for name, spec in named.items() if spec != specs[name]}
+
+
+def keep_whole_reference(flags: Mapping[str, Any], revision: int) -> dict[str, bool]:
+    """Return the setting with which a run of 0.14 keeps paying for the whole reference set before its first round."""
+    return {"send_whole_reference": True} if revision < 15 and flags.get("draws_per_example") else {}

@@ -32,6 +32,7 @@ from ddjax.storage.migration.defaults import (
     CONSTANT_RATE,
     find_earlier_defaults,
     has_halved_limit,
+    keep_whole_reference,
     name_earlier_time_constants,
 )
 from ddjax.storage.migration.names import rename_settings
@@ -71,6 +72,9 @@ def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     if "origins" not in config:
         config |= {**_record_origins(config, origin.defaults), "format": FORMAT, ORIGIN: origin._asdict()}
         config.pop("picked")
+    if kept := keep_whole_reference(config["flags"], config["revision"]):
+        origins = list_origins({name: Decision(value, Origin.STORED) for name, value in kept.items()})
+        config |= {"flags": config["flags"] | kept, "origins": config["origins"] | origins}
     config = fill_flags(config)
     config["flags"] |= name_earlier_time_constants(config["flags"])
     config["flags"]["adapters"] = _bind_adapters(config["flags"]["adapters"])
@@ -192,6 +196,6 @@ def _make_peft_adapters(rank: int) -> Any:
 
 def upgrade_state(experiment: Experiment, checkpoint: Path, state: Any) -> Any:
     """Translate the state from a `checkpoint`; in the first format, gossip learning counted ages in steps."""
-    if experiment.settings.algorithm != "gossip" or not has_first_layout(checkpoint):
+    if experiment.record.algorithm != "gossip" or not has_first_layout(checkpoint):
         return state
     return state._replace(age=state.age * experiment.population.batch_size)

@@ -25,6 +25,7 @@ from ddjax.storage.migration.defaults import (
     has_estimates,
     has_halved_limit,
     keep_derived_values,
+    keep_whole_reference,
     name_earlier_time_constants,
 )
 from ddjax.storage.migration.names import drop_class_thresholds, rename_presets, rename_settings
@@ -42,6 +43,7 @@ _ONCE_CHOSEN: tuple[str, ...] = "mixing", "parameter_mixing", "consensus", "opti
 _ONCE_CHOSEN += "local_steps", "local_epochs", "distillation_weight", "polyak_limit", "divergence"
 _ONCE_CHOSEN += "reference_batch_size", "draws_per_example", "sharpening_temperature", "divergence_threshold"
 _ONCE_CHOSEN += ("reference_dataset",)
+_CHOSEN_SINCE_15 = "distillation_weight", "distillation_warmup", "choco_initial_step_size", "send_whole_reference"
 _OF_REVISION_2 = "l1_penalty"  # since this setting exists, runs list the same settings as used as they do today
 # Settings that readers of tables, folders or TFDS have gained in 0.6, and that their stored runs list as unused.
 # FedMD and its like have gained the compressor in 0.12.
@@ -60,7 +62,7 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     plan = dict(stored) if "format" in stored else _translate_plan(stored, folder, origin)
     plan["cells"] = {name: values | name_earlier_time_constants(values) for name, values in plan["cells"].items()}
     if origin.format == FORMAT:
-        return plan
+        return _keep_defaults_of_14(plan) if plan["revision"] < 15 else plan
     cells = {name: dict(values) for name, values in plan["cells"].items()}
     restored = dict(plan.get(KEPT, {}))
     finished = {repr(x | {"seed": 0}): name for name, x in plan["cells"].items() if (folder / "cells" / name).is_dir()}
@@ -72,10 +74,18 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
             values["polyak_limit"] /= 2
         has_targets = has_estimates(values) or values.get("consensus") == "tracking"
         values |= {"draws_per_example": 0 if has_targets and values["reference_batch_size"] else None} | derived
-        restored[name] = [*dict.fromkeys([*restored.get(name, ()), *derived, *_ONCE_CHOSEN])]
+        restored[name] = [*dict.fromkeys([*restored.get(name, ()), *derived, *_ONCE_CHOSEN, *_CHOSEN_SINCE_15])]
     if "presets" in plan:
         plan["presets"] = drop_class_thresholds(plan["presets"])
     return plan | {"cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
+
+
+def _keep_defaults_of_14(plan: Mapping[str, Any]) -> dict[str, Any]:
+    """Let the runs of a plan from 0.14 keep the defaults that have changed since."""
+    cells = {name: values | keep_whole_reference(values, plan["revision"]) for name, values in plan["cells"].items()}
+    kept = plan.get(KEPT, {})
+    restored = {name: [*dict.fromkeys([*kept.get(name, ()), *_CHOSEN_SINCE_15])] for name in cells}
+    return {**plan, "cells": cells, KEPT: restored}
 
 
 def _translate_plan(stored: Mapping[str, Any], folder: Path, origin: Release) -> dict[str, Any]:

@@ -32,8 +32,8 @@ def test_random_labels_are_recognized_once_they_are_memorized(tmp_path, flags, a
     experiment = build(settings("--audit", "--private_test=0.5", *flags))
     steps = experiment.iterate()
     first = next(steps)[0].state
-    if experiment.settings.entry.offers == "soft_decisions":
-        ignorant = run_membership_audit(experiment.settings, experiment.simulation, experiment.population, first)
+    if experiment.record.entry.offers == "soft_decisions":
+        ignorant = run_membership_audit(experiment.record, experiment.simulation, experiment.population, first)
         assert ignorant.advantage_low < 0 < ignorant.advantage_high
         assert ignorant.epsilon == 0
     *_, (_, last) = steps
@@ -46,10 +46,10 @@ def test_canaries_notice_that_noise_is_missing():
     flags = ["--devices=8", "--models=linear", "--rounds=40", "--batch_size=32", "--epsilon=1", "--algorithm=dsgd"]
     experiment = build(settings(*flags, "--audit", "--private_test=0.1"))
     simulation, problem = experiment.simulation, experiment.simulation.problem
-    assert canary_epsilon_bound(experiment.settings, simulation, experiment.population) < 1
+    assert canary_epsilon_bound(experiment.record, simulation, experiment.population) < 1
     silent = problem.protection._replace(noise_multiplier=0 * problem.protection.noise_multiplier)
     broken = simulation.with_problem(problem._replace(protection=silent), simulation.hyperparameters)
-    assert canary_epsilon_bound(experiment.settings, broken, experiment.population) > 2
+    assert canary_epsilon_bound(experiment.record, broken, experiment.population) > 2
 
 
 @pytest.mark.slow

@@ -41,7 +41,7 @@ def timed(monkeypatch):
     timings = []
 
     def time(search, experiment, rounds):
-        timings.append(settings := experiment.settings)
+        timings.append(settings := experiment.record)
         return 0.5 if settings.mixing_product == "gather" else 1.0
 
     monkeypatch.setattr(autotuning._Search, "_time", time)

@@ -27,7 +27,7 @@ GRAPH = {"devices": 64, "examples_per_device": 2, "topology": "erdos_renyi:0.09"
 
 
 def list_rows(experiment):
-    rows = pd.DataFrame([metrics_row(experiment.settings, evaluation) for evaluation in experiment.run()])
+    rows = pd.DataFrame([metrics_row(experiment.record, evaluation) for evaluation in experiment.run()])
     return rows.drop(columns=["seconds_train", "rounds_per_second"]).replace("", np.nan).astype(float)
 
 

@@ -133,6 +133,22 @@ def test_a_sweep_of_0_14_grows(tmp_path, monkeypatch):
     assert_equal_to_twin(out, "058a3b78", "window")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["many_classes", "low_rank"])
+def test_a_sweep_of_0_14_grows_with_its_weight_its_step_size_and_its_costs(tmp_path, monkeypatch, name):
+    archive = "defaults_of_fourteen"
+    out = copied(archive, f"sweeps/{name}", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
+    for _ in range(2):  # the second call reads the plan that the first has written
+        assert call(*command.split()[2:], "--seeds=3") == 0
+        assert_equal_to_twin(out, archive, name)
+    twin = unpacked(archive) / f"undisturbed/sweeps/{name}.csv"
+    now, then = (pd.read_csv(path).sort_values(["seed", "round"]) for path in (out / "results.csv", twin))
+    costs = [*then.filter(regex="bytes_reference|_phones")]
+    np.testing.assert_allclose(now[costs], then[costs], rtol=1e-5)
+
+
 def test_the_tables_of_0_13_show_the_values_that_ran():
     regression, compressed = (
         read_source(unpacked("8e6817dc") / f"sweeps/{name}").results for name in ("regression", "named_graph")
