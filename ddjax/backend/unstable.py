@@ -127,6 +127,11 @@ def evaluate_equation(program: Any, equation: JaxprEqn, values: Mapping[Any, Any
     return eval_jaxpr(step, [], *map(values.__getitem__, operands))
 
 
+def replace_results(program: Any, results: list[Any]) -> Jaxpr:
+    """Return a jaxpr that returns these of its variables."""
+    return program.replace(outvars=results, debug_info=program.debug_info.with_unknown_names())
+
+
 def walk_equations(program: Jaxpr) -> Iterator[JaxprEqn]:
     """Yield each equation of a jaxpr, followed by those of the jaxprs among its parameters."""
     for equation in program.eqns:

@@ -223,8 +223,10 @@ def _look_like_labels(y: np.ndarray) -> bool:
         return False
     is_gap = np.diff(values) > 1
     if is_gap.any() and len(values) > 2:
-        beside_gaps = (counts[1:] + counts[:-1])[is_gap]
-        return bool(2 * len(values) > np.ptp(values) + 1 and beside_gaps.max() >= _BESIDE_GAP)
+        beside = counts[1:] + counts[:-1]
+        if values[0] == 0:  # many zeros are usual among grades and counts, so they say nothing about the gap after them
+            beside[0] = 2 * counts[:2].min()
+        return bool(2 * len(values) > np.ptp(values) + 1 and beside[is_gap].max() >= _BESIDE_GAP)
     return len(values) == 2 or values[0] in (-1, 0, 1)
 
 

@@ -56,7 +56,7 @@ def describe_own_metrics(experiment: Experiment) -> Iterator[str]:
 
 
 def describe_frozen_parameters(experiment: Experiment) -> Iterator[str]:
-    """Yield a line for each model that has parameters which the setting `frozen` selects."""
+    """Yield a line for each model that has constant tables, or parameters which the setting `frozen` selects."""
     for (model, _), frozen in experiment.customization.frozen:
         count = sum(array.size for array in frozen.arrays.values())
         names = join_names([*frozen.arrays], 4)

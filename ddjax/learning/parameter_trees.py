@@ -25,15 +25,17 @@ class ParameterTree(NamedTuple):
       structure: structure of the tree.
       names: ddjax's name of each leaf.
       ranks: number of axes of each leaf.
+      transposed: names of the matrices that the optimizer gets transposed, which gives `Dense` the layout of Flax.
     """
 
     structure: Any
     names: tuple[str, ...]
     ranks: tuple[int, ...]
+    transposed: frozenset[str] = frozenset()
 
     def arrange(self, params: PyTree) -> PyTree:
         """Arrange ddjax's `params` in this tree; a frozen parameter becomes a single 0, so that it needs no state."""
-        arrays = by_name(params)
+        arrays = self._transpose(by_name(params))
         pairs = zip(self.names, self.ranks, strict=True)
         return self.structure.unflatten(
             arrays[name] if name in arrays else jnp.zeros((1,) * rank) for name, rank in pairs
@@ -41,7 +43,10 @@ class ParameterTree(NamedTuple):
 
     def restore(self, tree: PyTree, like: PyTree) -> PyTree:
         """Invert `arrange` for parameters with the structure of `like`."""
-        return from_names(dict(zip(self.names, jax.tree.leaves(tree), strict=True)), like)
+        return from_names(self._transpose(dict(zip(self.names, jax.tree.leaves(tree), strict=True))), like)
+
+    def _transpose(self, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+        return {name: array.T if name in self.transposed else array for name, array in arrays.items()}
 
 
 def list_parameter_trees(module: nnx.Module, frozen: Collection[str]) -> list[tuple[ParameterTree, ParameterTree]]:

@@ -33,7 +33,9 @@ from ddjax.learning.optimizers import CountsRounds, count_accumulated_updates
 from ddjax.models.build import Constructor
 from ddjax.models.dense import Dense
 from ddjax.models.flax.conventions import find_prediction
+from ddjax.models.flax.examination import name_constants
 from ddjax.models.flax.functional import FunctionalModule
+from ddjax.models.flax.initialization import trace_without_mesh
 from ddjax.models.flax.split import (
     SplitModule,
     call_module,
@@ -44,10 +46,9 @@ from ddjax.models.flax.split import (
     make_abstract_module,
 )
 from ddjax.models.flax.substitution import call_with_substitutes
-from ddjax.models.frozen import list_parameters
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import weighted_examples
-from ddjax.models.parameters import by_name, drop_empty_entries
+from ddjax.models.parameters import by_name, drop_empty_entries, name_path
 from ddjax.models.pytorch import TorchModule
 from ddjax.models.pytorch.graph import select_last_token
 from ddjax.models.views import OnView
@@ -99,16 +100,18 @@ class PureModel:
         self._model = build if isinstance(build, Constructor) else Constructor(build)
         self._split = SplitModule(module)
         self._behavior = self._model.behavior
-        self.has_statistics = self._behavior.has_statistics if self._behavior else bool(self._split.statistics)
+        self.has_statistics = bool(self._behavior.changing if self._behavior else self._split.statistics)
         self.pools_examples = self._behavior.pools_examples if self._behavior else self.has_statistics
         self.is_random = (self._behavior or self._split).is_random
         self._classifies = classifies
         self._probabilities: dict[bool, bool] = {}  # training mode or not → whether the module returns probabilities
         self._interface = self._model.interface
         self._keeps_outputs = bool(self._interface and self._interface.keeps_outputs)
-        self._paths = [*list_parameters(module)]
+        self._paths = [path for path, _ in nnx.to_flat_state(nnx.state(module, nnx.Not(nnx.RngState)))]
+        self._constants = name_constants(self._behavior, module) if self._behavior else frozenset()
         layers = [layer for _, layer in nnx.iter_modules(module)]
         self._may_mask = classifies and any(map(_is_foreign, layers))
+        self._may_cache_traces = any(_is_foreign(layer) and not isinstance(layer, TorchModule) for layer in layers)
         # Tracing takes time, and the models of ddjax return logits.
         names_logits = self._behavior and isinstance(self._behavior.returned[0], Mapping)
         self._inspected = self._may_mask and not names_logits
@@ -126,7 +129,7 @@ class PureModel:
             self.frozen += self._model.frozen.digest
         self.num_outputs = self._count_outputs()
         # Tracing a user's model is slow, and a run needs these programs several times.
-        self._draw = jax.jit(self._draw_params, inline=True) if self._behavior else self._draw_params
+        self._draw = trace_without_mesh(self._draw_params) if self._behavior else self._draw_params
         self._call_in_evaluation = jax.jit(lambda params, x: self._call(params, x, False)[0], inline=True)
         # The fast norms would count frozen layers, and a user's loss may couple the examples of a minibatch.
         clips_by_layer = not (self._model.frozen or self._keeps_outputs)
@@ -161,7 +164,8 @@ class PureModel:
             if self._model.frozen:
                 params = self._model.frozen.insert_into(params, self._paths)
             outputs, effects = self._split.call(params, x, training, key, stream, method)
-            return outputs, effects.statistics
+            constants = [path for path in self._split.statistics if name_path(path) in self._constants]
+            return outputs, _replace_leaves(dict.fromkeys(constants), effects.statistics)
 
         # ddjax has faster convolutions and poolings for CPUs. Flax has no hook for pooling, so they are exchanged in
         # the traced program.
@@ -316,7 +320,8 @@ class PureModel:
           InputError: the model has a BatchNorm layer without running statistics. The error is also raised if `weight`
             is given for a model with running statistics, but no layer uses `weight`.
         """
-        with weighted_examples(weight) as readers, allow_kernels(self._model.allows_kernels):
+        retraces = weight is not None and self.pools_examples and self._may_cache_traces
+        with weighted_examples(weight, retraces) as readers, allow_kernels(self._model.allows_kernels):
             outputs, statistics = self._call(stop_frozen_gradients(params), x, True, key, stream, at_each_token)
         if readers and not self.has_statistics:
             raise InputError(
@@ -344,6 +349,7 @@ class PureModel:
         changes = {
             path: old[path] - new[path].astype(old[path].dtype) if path in new else jnp.zeros_like(old[path])
             for path in self._split.statistics
+            if path in old  # unlike a frozen constant
         }
         return _replace_leaves(changes, gradient)
 

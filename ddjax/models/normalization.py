@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -17,17 +17,20 @@ from ddjax.models.kernels import operations as kernels
 
 # Weights of the examples, and a mark for each layer that has read them.
 _WEIGHTS: ContextVar[tuple[jax.Array | None, list[None]]] = ContextVar("weights")
+_TRACES = jax.make_user_context()  # whose value is a part of the key of each trace that JAX caches
 
 
 @contextmanager
-def weighted_examples(weight: jax.Array | None) -> Iterator[list[None]]:
+def weighted_examples(weight: jax.Array | None, retraces: bool = False) -> Iterator[list[None]]:
     """Make `batch_norm` weight the examples of a minibatch by `weight` `[B]`, which is 0 for padding.
 
     The weights apply to models that are called, or traced, inside the `with` statement. `None` gives all examples the
     same weight. The context manager yields a list, which stays empty unless a layer reads the example weights.
+
+    With `retraces`, JAX uses no trace from outside this block, so that layers under `jit` or `remat` get these weights.
     """
     readers: list[None] = []
-    with set_temporarily(_WEIGHTS, (weight, readers)):
+    with set_temporarily(_WEIGHTS, (weight, readers)), _TRACES(object()) if retraces else nullcontext():
         yield readers
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
@@ -27,7 +28,7 @@ def by_name(params: PyTree) -> dict[str, Any]:
       >>> by_name({"hidden": {"kernel": 1, "bias": 2}})
       {'hidden.bias': 2, 'hidden.kernel': 1}
     """
-    return {_parameter_name(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(params)}
+    return {name_path(path): leaf for path, leaf in jax.tree_util.tree_leaves_with_path(params)}
 
 
 def from_names(named: Mapping[str, Any], like: PyTree) -> PyTree:
@@ -38,7 +39,7 @@ def from_names(named: Mapping[str, Any], like: PyTree) -> PyTree:
       >>> from_names({"hidden.bias": 2}, like={"hidden": {"bias": 0}})
       {'hidden': {'bias': 2}}
     """
-    return jax.tree_util.tree_map_with_path(lambda path, _: named[_parameter_name(path)], like)
+    return jax.tree_util.tree_map_with_path(lambda path, _: named[name_path(path)], like)
 
 
 def drop_empty_entries(tree: PyTree) -> PyTree:
@@ -48,8 +49,16 @@ def drop_empty_entries(tree: PyTree) -> PyTree:
     return {key: drop_empty_entries(value) for key, value in tree.items() if jax.tree.leaves(value)}
 
 
-def _parameter_name(path: tuple) -> str:
+def name_path(path: tuple) -> str:
+    """Return the name that `by_name` gives the leaf at a key path of JAX."""
     return jax.tree_util.keystr(path, simple=True, separator=".")
+
+
+def split_complex(array: Any) -> Any:
+    """Return a complex array as real numbers `[…, 2]`, as devices hold it; any other array stays as it is."""
+    if not jnp.iscomplexobj(array):
+        return array
+    return array.__array_namespace__().stack([array.real, array.imag], axis=-1)
 
 
 def load_weights(path: str) -> dict[str, np.ndarray]:

@@ -137,7 +137,7 @@ class Source:
         call = ", ".join(f"{name}={value}" for name, value in arguments.items() if name != "rngs")
         try:
             with run_exclusively(), nnx.use_eager_sharding(False):  # annotations refer to the author's mesh
-                model = without_methods(self.source(**arguments))
+                model = without_methods(_call_with_constants(functools.partial(self.source, **arguments)))
         except InputError:
             raise
         except Exception as error:  # of any type, from the user's code
@@ -165,6 +165,18 @@ class Source:
 
     def _requires(self, name: str) -> bool:
         return name in self.parameters and self.parameters[name].default is inspect.Parameter.empty
+
+
+def _call_with_constants(construct: Callable[[], Any]) -> Any:
+    """Call a constructor while it is traced; if it needs the value of an array, compute all arrays that need no key.
+
+    This is not the first attempt, because it compiles each of their operations, and keeps their results in memory.
+    """
+    try:
+        return construct()
+    except jax.errors.JAXTypeError:
+        with jax.ensure_compile_time_eval():
+            return construct()
 
 
 def _without_wrappers(model: Any) -> Any:
@@ -223,7 +235,8 @@ def make_module(
     `example` has the shapes and dtypes of a batch of one example.
     """
     with run_exclusively():
-        return _as_nnx(make(input_shape, outputs, activation, rngs), example, rngs)
+        model = _call_with_constants(functools.partial(make, input_shape, outputs, activation, rngs))
+        return _as_nnx(model, example, rngs)
 
 
 def _as_nnx(model: Any, example: Any, rngs: nnx.Rngs) -> nnx.Module:

@@ -5,6 +5,7 @@ NetworkX is slow to load, so other modules import this module only where they ne
 
 import csv
 import re
+import unicodedata
 from typing import NamedTuple
 
 import networkx as nx
@@ -145,7 +146,7 @@ def _parse_node(text: str) -> Node:
     if _NUMBER.fullmatch(text):
         return int(text)
     is_float = re.fullmatch(r"[0-9]{1,10}\.0|[0-9](\.[0-9]+)?[eE]\+0[0-9]", text)  # as `np.savetxt` writes
-    return int(float(text)) if is_float and float(text).is_integer() else text
+    return int(float(text)) if is_float and float(text).is_integer() else unicodedata.normalize("NFC", text)
 
 
 def _is_node(node: Node, must_be_number: bool) -> bool:

@@ -31,6 +31,7 @@ from ddjax.experiments.construction.inputs import DeviceGroup, device_groups
 from ddjax.experiments.construction.weights import describe_schema
 from ddjax.learning.proxy import Pair
 from ddjax.models import ACTIVATIONS, MODELS, by_name
+from ddjax.models.parameters import split_complex
 from ddjax.models.views import FeatureView
 from ddjax.settings.extensions import read_sources
 from ddjax.stacked import stacked_bytes
@@ -300,7 +301,8 @@ def load_models(folder: Path) -> list[Trained]:
         try:
             with safe_open(path, "numpy") as file:
                 about: Any = {name: json.loads(text) for name, text in file.metadata().items()}
-                arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 (no mapping)
+                names = file.keys()
+                arrays = {name: split_complex(file.get_tensor(name)) for name in names}  # 0.14 stored complex arrays
             frozen = {name: arrays.pop(name)[0] for name in about.get("frozen", ())}
             models.append(
                 Trained(**about | {"view": FeatureView.from_numbers(about["view"]), "frozen": frozen}, params=arrays)

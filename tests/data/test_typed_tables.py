@@ -164,3 +164,15 @@ def test_an_ignored_column_of_json_may_change_its_type(tmp_path):
     rows = [{"x": n, "y": n % 2, "extra": {"a": 1} if n < 1000 else [n]} for n in range(1200)]
     pd.DataFrame(rows).to_json(tmp_path / "a.jsonl", orient="records", lines=True)
     assert ddjax.load_dataset(tmp_path / "a.jsonl", target_column="y", ignore_columns="extra").x_train.shape == (960, 1)
+
+
+def test_an_identifier_whose_values_recur_is_an_input():
+    assert kinds(FRAME.assign(uid=np.arange(60) // 3))["uid"] != "ignored"
+
+
+@pytest.mark.parametrize(
+    ("counts", "classes"), [({0: 40, 4: 3, 5: 9, 6: 30, 7: 40, 8: 20}, 0), ({0: 40, 2: 30, 3: 4}, 3)]
+)
+def test_many_zeros_before_a_gap_do_not_make_grades_classes(counts, classes):
+    y = RNG.permutation(np.repeat([*counts], [*counts.values()])).astype(float)
+    assert len(load_dataset(pd.DataFrame({"x": RNG.normal(size=len(y)), "y": y}), target_column="y").classes) == classes

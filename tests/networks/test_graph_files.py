@@ -402,3 +402,9 @@ def test_the_limit_on_a_graph_file_holds_after_decompression(monkeypatch):
     Path("graph.gz").write_bytes(gzip.compress(b"0 1\n" * 1000))
     with pytest.raises(InputError, match="is larger than"):
         load("graph:graph.gz")
+
+
+def test_a_name_with_a_composed_and_a_decomposed_accent_is_one_node(tmp_path):
+    path = tmp_path / "links.csv"
+    path.write_text("source,target\nZ\u00fcrich,Bern\nBern,Basel\nBasel,Zu\u0308rich\n", "utf-8")
+    assert sorted(build_topology(f"edges:{path}", 3).nodes) == ["Basel", "Bern", "Z\u00fcrich"]

@@ -17,11 +17,11 @@ _CHANCE = 1e-6  # largest probability with which unrelated codes are said to det
 
 
 def is_named_identifier(table: Table, name: str) -> bool:
-    """Return whether a column is named like an identifier, has no fractions, and has too many values for categories."""
+    """Return whether a column is named like an identifier, has no fractions, and has more values than half its rows."""
     if not _IDENTIFIER.fullmatch(name) or table.kind(name) != "values":
         return False
     has_fractions = (np.nan_to_num(read_numbers(table.sample(name)).values) % 1).any()
-    return not has_fractions and len(table.data[name].unique()) > min(MAX_CATEGORIES, table.rows // 5)
+    return not has_fractions and len(table.data[name].unique()) > table.rows / 2
 
 
 def numbers_the_rows(column: ParsedColumn, rows: int) -> bool:

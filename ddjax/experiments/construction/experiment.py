@@ -588,10 +588,11 @@ def _match_and_freeze_weights(
     """Attach the frozen parameters to the groups, and leave in `values` only the loaded weights that devices train."""
     if "weights" in values:
         values["weights"] = _match_weights(settings, problem, facts, groups, values["weights"])
-    if not settings.frozen:
+    models = factory.build_models(settings, problem, facts["outputs"], groups)
+    if not (settings.frozen or any(model.behavior and model.behavior.constant for model in models.values())):
         return groups
     loaded = values.get("weights", {})
-    frozen = freeze_parameters(settings, factory.build_models(settings, problem, facts["outputs"], groups), loaded)
+    frozen = freeze_parameters(settings, models, loaded)
     for (name, _), parameters in frozen.items():
         if name in loaded:
             loaded[name] = {key: array for key, array in loaded[name].items() if key not in parameters.arrays}

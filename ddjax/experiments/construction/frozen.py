@@ -1,22 +1,26 @@
-"""Selection of the parameters that the setting `frozen` names, and the values that they keep.
+"""Selection of the parameters that the setting `frozen` names and of a model's constant tables, and their values.
 
 Frozen parameters that are drawn at random are the same on all devices, and are constants of the programs. No algorithm
 can move or send them. The price is that a sweep compiles once per seed.
 """
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
 import numpy as np
 from flax import nnx
 
+from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import ObjectKey, compute_once
+from ddjax.backend.unstable import dce_jaxpr, open_program
 from ddjax.data.labels import join_names
 from ddjax.errors import InputError
 from ddjax.experiments.construction.customization import Architecture
 from ddjax.models import by_name
 from ddjax.models.build import Constructor
+from ddjax.models.flax.examination import name_constants
 from ddjax.models.flax.split import extract_params, make_abstract_module, widen_types
 from ddjax.models.frozen import FrozenParameters, Path, Predicate, join_path, list_parameters
 from ddjax.settings.functions import find_frozen_filters
@@ -28,7 +32,8 @@ def freeze_parameters(
 ) -> dict[Architecture, FrozenParameters]:
     """Return the frozen parameters of each architecture that has some.
 
-    All devices share their values, which come from `weights` or else from one initialization with the run's seed.
+    All devices share their values, which come from `weights` or else from one initialization with the run's seed. They
+    include the variables that training never changes, if every initialization gives them the same values.
 
     Args:
       settings: settings of the run.
@@ -55,8 +60,10 @@ def freeze_parameters(
             raise InputError(
                 f"--frozen={settings.frozen} selects all parameters of {model}, so nothing is left to train"
             )
-        if names:
-            frozen[architecture] = _fix_values(settings, models[architecture], names, weights.get(model, {}))
+        constructor = models[architecture]
+        tables = compute_once((_find_tables, ObjectKey(constructor)), functools.partial(_find_tables, constructor))
+        if names or tables:
+            frozen[architecture] = _fix_values(settings, constructor, names, tables, weights.get(model, {}))
     return frozen
 
 
@@ -70,13 +77,29 @@ def _select(part: str, predicate: Predicate, parameters: Mapping[Path, nnx.Varia
         ) from error
 
 
-def _fix_values(settings: Record, model: Constructor, names: set[str], weights: Mapping[str, Any]) -> FrozenParameters:
+def _find_tables(model: Constructor) -> frozenset[str]:
+    """Name the variables that training never changes, and whose initial values do not depend on the key."""
+    if not (model.behavior and model.behavior.constant):
+        return frozenset()
+    names = sorted(name_constants(model.behavior, make_abstract_module(model)))
+    program = open_program(jax.make_jaxpr(functools.partial(_draw_arrays, model, names))(abstract_key()))
+    is_drawn = (dce_jaxpr(program, [other == name for other in names])[1][0] for name in names)
+    return frozenset(name for name, reads_key in zip(names, is_drawn, strict=True) if not reads_key)
+
+
+def _draw_arrays(model: Constructor, names: Collection[str], key: jax.Array) -> dict[str, jax.Array]:
+    params = by_name(extract_params(model(nnx.Rngs(key)), constant=False))
+    return {name: params[name] for name in names}
+
+
+def _fix_values(
+    settings: Record, model: Constructor, parameters: set[str], tables: frozenset[str], weights: Mapping[str, Any]
+) -> FrozenParameters:
+    names = parameters | tables
     loaded = names & weights.keys()
     drawn = sorted(names - loaded)
 
-    def draw(key: jax.Array) -> dict[str, jax.Array]:
-        params = by_name(extract_params(model(nnx.Rngs(key)), constant=False))
-        return {name: params[name] for name in drawn}
+    draw = functools.partial(_draw_arrays, model, drawn)
 
     def collect() -> FrozenParameters:
         arrays = {name: np.asarray(widen_types(weights[name])) for name in loaded}
@@ -84,5 +107,5 @@ def _fix_values(settings: Record, model: Constructor, names: set[str], weights: 
             arrays |= jax.jit(draw)(jax.random.fold_in(jax.random.key(settings.seed), 0))
         return FrozenParameters(arrays)
 
-    seed = settings.seed if drawn else None
+    seed = settings.seed if parameters - loaded else None
     return compute_once((FrozenParameters, ObjectKey(model), frozenset(names), settings.weights, seed), collect)

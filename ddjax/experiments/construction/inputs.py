@@ -41,7 +41,7 @@ from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.inspection import check_embeddings, inspect_model
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import is_users_jax_model, rename_weights
-from ddjax.models.parameters import load_weights
+from ddjax.models.parameters import load_weights, split_complex
 from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Topology, as_network
 from ddjax.registry import BoundSpec, bound_objects, partition_spec
@@ -625,10 +625,13 @@ def read_weights(settings: Record) -> dict[str, dict[str, Any]]:
         raise InputError("--weights are for models that see all features, but --feature_views gives each a part")
     arrays = {named.entry.name: named.entry.build for named in bound_objects(settings.weights)}
     models = bound_objects(settings.models, settings.proxy)
-    return {
-        model: rename_weights(BoundSpec(model, models), arrays[path]() if path in arrays else load_weights(path))
-        for model, path in weight_files(settings.values()).items()
-    }
+    weights = {}
+    for model, path in weight_files(settings.values()).items():
+        loaded = arrays[path]() if path in arrays else load_weights(path)
+        weights[model] = rename_weights(
+            BoundSpec(model, models), {name: split_complex(x) for name, x in loaded.items()}
+        )
+    return weights
 
 
 def check_task(settings: Record, problem: Problem, has_logits: bool = False) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import itertools
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -11,14 +12,16 @@ import jax.numpy as jnp
 from flax import linen, nnx
 
 from ddjax.backend.mistakes import restore_rank_promotion
-from ddjax.backend.unstable import Jaxpr, JaxprEqn, open_program, walk_equations
+from ddjax.backend.unstable import Jaxpr, JaxprEqn, open_program, replace_results, walk_equations
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import FLAGS, find_prediction
+from ddjax.models.flax.forwarding import find_origins
 from ddjax.models.flax.functional import FunctionalModule
 from ddjax.models.flax.split import SplitModule, leaves_by_path, list_conventions, make_abstract_module, widen_types
 from ddjax.models.kernels.operations import allow_kernels
 from ddjax.models.normalization import weighted_examples
-from ddjax.models.parameters import by_name
+from ddjax.models.parameters import by_name, name_path
+from ddjax.models.views import OnView
 from ddjax.types import PyTree, working_dtype
 
 TRACED_BATCH = 7  # a prime, which the size of another axis is unlikely to equal
@@ -32,8 +35,9 @@ class Behavior(NamedTuple):
       layout: shape in which the model takes an example.
       outputs: number `K` of outputs.
       causal: whether the model returns `[B, L, K]` for token ids `[B, L]`.
-      has_statistics: whether training changes a variable that is no parameter.
-      pools_examples: whether such a variable depends on the examples.
+      changing: names of the variables that are no parameters, and that training changes.
+      constant: names of the other variables that are no parameters.
+      pools_examples: whether a changing variable depends on the examples.
       ignores_padding: whether its layers leave the padding of a minibatch out of such variables, as BatchNorm does.
       is_random: whether training draws random numbers.
       kernels: sizes of the windows of its convolutions.
@@ -48,7 +52,8 @@ class Behavior(NamedTuple):
     layout: tuple[int, ...]
     outputs: int
     causal: bool
-    has_statistics: bool
+    changing: frozenset[str]
+    constant: frozenset[str]
     pools_examples: bool
     ignores_padding: bool
     is_random: bool
@@ -86,7 +91,8 @@ class _Trace(NamedTuple):
       returned: shapes and dtypes of what the loss gets.
       prediction: name of the output that the loss takes; empty if it gets all that the model returns.
       module: the module after the call.
-      overwritten: names of the parameters to which the call assigns.
+      changing: names of the running statistics that the call changes.
+      overwritten: names of the parameters that the call changes.
       layers: path → names of the classes, for each Linen layer that was called.
       uses_batch_statistics: whether a layer asked for the weights of the examples, as BatchNorm does.
       sown_scalars: names of the scalars among the intermediates, which may be auxiliary losses.
@@ -96,6 +102,7 @@ class _Trace(NamedTuple):
     returned: PyTree
     prediction: str
     module: nnx.Module
+    changing: frozenset[str]
     overwritten: list[str]
     layers: dict[tuple[str, ...], tuple[str, ...]]
     uses_batch_statistics: bool
@@ -152,6 +159,12 @@ def _explain(error: Exception) -> str:
     return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
 
 
+def name_constants(behavior: Behavior, module: nnx.Module) -> frozenset[str]:
+    """Return `Behavior.constant` with the names that the variables have in `module`, which may wrap the model."""
+    prefix = "model." if isinstance(module, OnView) else ""
+    return frozenset(prefix + name for name in behavior.constant)
+
+
 def make_example(shape: tuple[int, ...], tokens: bool) -> jax.ShapeDtypeStruct:
     """Return abstract inputs, which are token ids or numbers."""
     return jax.ShapeDtypeStruct(shape, jax.dtypes.canonicalize_dtype(int) if tokens else working_dtype())
@@ -202,7 +215,8 @@ def _examine(
         layout,
         expected.outputs,
         causal,
-        has_statistics=bool(training.changes),
+        changing=training.changing,
+        constant=frozenset(map(name_path, split.statistics)) - training.changing,
         pools_examples=_depends(training.program, inputs, training.changes),
         ignores_padding=training.uses_batch_statistics,
         is_random=_is_random(training.program),
@@ -245,25 +259,44 @@ def _trace(split: SplitModule, params: Any, x: Any, expected: Expectation, train
         with _record_sown_scalars(context.module, sown):
             return call(*arguments, **keywords)
 
-    def forward(params: Any, x: jax.Array, key: jax.Array) -> tuple[PyTree, list[jax.Array]]:
+    names: list[str] = []
+
+    def forward(params: Any, x: jax.Array, key: jax.Array) -> tuple[PyTree, list[tuple[jax.Array, jax.Array]]]:
+        """Return the outputs, and each variable before and after the call."""
         params = split.restore_types(params)
+        before = by_name(params)
         results, (statistics, module) = split.call(params, x, training, key)
         prediction = ""
         if not (expected.keeps_outputs or isinstance(results, jax.Array)):
             prediction = find_prediction(results, TRACED_BATCH, expected.outputs)
             results = by_name(results)[prediction]
-        details.update(prediction=prediction, module=module, overwritten=_list_overwritten(params, module))
+        details.update(prediction=prediction, module=module)
         intermediates = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Intermediate)))
         sown.extend(name.removesuffix(".0") for name, value in intermediates.items() if jnp.shape(value) == ())
         _check_shapes_of_statistics(split, statistics)
-        return results, jax.tree.leaves(statistics)
+        after = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState))))
+        names.extend(name for name in before if name in after)
+        return results, [(before[name], after[name]) for name in names]
 
     key = jax.eval_shape(jax.random.key, 0)
-    with weighted_examples(None) as readers, allow_kernels(False), linen.intercept_methods(record_layer):
+    weighting = weighted_examples(None, retraces=True)
+    with weighting as readers, allow_kernels(False), linen.intercept_methods(record_layer):
         traced, (returned, _) = jax.make_jaxpr(forward, return_shape=True)(params, x, key)
-    return _Trace(
-        open_program(traced), returned, **details, layers=layers, uses_batch_statistics=bool(readers), sown_scalars=sown
-    )
+    program = open_program(traced)
+    count = len(jax.tree.leaves(returned))
+    changes = _find_changes(program, count, names)
+    statistics = {*map(name_path, split.statistics)}
+    changing = {name: result for name, result in changes.items() if name in statistics and training}
+    details.update(changing=frozenset(changing), overwritten=[name for name in changes if name not in statistics])
+    program = replace_results(program, [*program.outvars[:count], *changing.values()])
+    return _Trace(program, returned, **details, layers=layers, uses_batch_statistics=bool(readers), sown_scalars=sown)
+
+
+def _find_changes(program: Jaxpr, start: int, names: Sequence[str]) -> dict[str, Any]:
+    """Return name → new value for the variables that a program changes; from `start` on, it returns their pairs."""
+    origins = itertools.batched(find_origins(program)[start:], 2, strict=True)
+    values = program.outvars[start + 1 :: 2]
+    return {name: x for name, x, (old, new) in zip(names, values, origins, strict=True) if old is not new}
 
 
 @contextlib.contextmanager
@@ -283,18 +316,11 @@ def _record_sown_scalars(module: linen.Module, names: list[str]) -> Iterator[Non
             del vars(module)["sow"]
 
 
-def _list_overwritten(params: PyTree, module: nnx.Module) -> list[str]:
-    """Name the parameters of a module that no longer hold the arrays in `params`."""
-    before = by_name(params)
-    after = by_name(nnx.to_pure_dict(nnx.state(module, nnx.Param)))
-    return [name for name in after if after[name] is not before.get(name)]
-
-
 def _check_shapes_of_statistics(split: SplitModule, statistics: PyTree) -> None:
     """Refuse a variable that grows or shrinks, because the compiled loop over rounds needs fixed shapes."""
     for path, leaf in leaves_by_path(statistics).items():
-        if leaf.shape != split.statistics[path].shape:
-            raise InputError(f"training changes the shape of {jax.tree_util.keystr(path, simple=True, separator='.')}")
+        if leaf.shape != jax.eval_shape(widen_types, split.statistics[path]).shape:
+            raise InputError(f"training changes the shape of {name_path(path)}")
 
 
 def _describe_flags(module: nnx.Module, split: SplitModule) -> Iterator[str]:
@@ -329,7 +355,7 @@ def _describe_computation(split: SplitModule, evaluation: _Trace, training: _Tra
 def _describe_variables(module: nnx.Module, split: SplitModule, training: _Trace) -> Iterator[str]:
     """Yield notes on variables that training never changes, and on values that it discards."""
     if split.statistics and not training.changes:
-        first = jax.tree_util.keystr(next(iter(split.statistics)), simple=True, separator=".")
+        first = name_path(next(iter(split.statistics)))
         yield f"has variables that are no parameters and that training never changes, such as {first}"
     if training.overwritten:
         yield f"overwrites the parameter {training.overwritten[0]} in its call, which holds only for that call"

@@ -1,6 +1,5 @@
 """Linen modules and pairs of functions `(init, apply)`, as NNX modules that hold their variables."""
 
-import functools
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
@@ -9,11 +8,6 @@ import jax
 import jax.numpy as jnp
 from flax import linen, nnx
 
-from ddjax.backend import unstable
-from ddjax.backend.unstable import (
-    list_constants,
-    open_program,
-)
 from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.models.flax.conventions import (
@@ -23,6 +17,7 @@ from ddjax.models.flax.conventions import (
     read_linen_convention,
     set_flag_fields,
 )
+from ddjax.models.flax.initialization import trace_without_mesh
 from ddjax.models.parameters import by_name, drop_empty_entries, from_names
 from ddjax.types import PyTree
 
@@ -79,6 +74,7 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
     def init(key: jax.Array, x: jax.Array) -> PyTree:
         rngs, call = prepare(x, True, key)
         variables: Any = bound or modules[True].init(rngs, method=call, mutable=linen.DenyList(_DIAGNOSTICS))
+        check_collections(variables)
         variables = jax.tree.map(_unbox, flax.core.unfreeze(variables), is_leaf=linen.meta.is_axis_metadata)
         return {name: tree for name, tree in variables.items() if name not in _DIAGNOSTICS and not _is_sown(tree)}
 
@@ -92,38 +88,21 @@ def wrap_linen(evaluated: linen.Module, trained: linen.Module) -> Functions:
         return name.startswith("params.")
 
     fields = tuple(find_flag_fields(trained))
-    return Functions(_trace_once(init), apply, is_trained, convention, fields, is_linen=True)
+    return Functions(trace_without_mesh(init), apply, is_trained, convention, fields, is_linen=True)
+
+
+def check_collections(names: Collection[str]) -> None:
+    """Raise `InputError` if a Linen model has a collection whose new values are its gradients."""
+    if linen.fp8_ops.OVERWRITE_WITH_GRADIENT in names:
+        raise InputError(
+            f"it has FP8 scales in the collection {linen.fp8_ops.OVERWRITE_WITH_GRADIENT}, which ddjax cannot update, "
+            "because algorithms add and average gradients; use bfloat16 instead of FP8"
+        )
 
 
 def _unbox(leaf: Any) -> Any:
     """Remove an annotation; `Partitioned.unbox` would apply it as a constraint on the sharding."""
     return linen.meta.unbox(leaf.value if isinstance(leaf, linen.Partitioned) else leaf)
-
-
-def _trace_once(init: Callable[[jax.Array, PyTree], PyTree]) -> Callable[[jax.Array, PyTree], PyTree]:
-    """Wrap Linen's initialization so that it is traced once for each shape of the inputs, and without a mesh.
-
-    Annotations such as `with_partitioning` name axes of their author's mesh, and have no effect without a mesh. The
-    forward pass, which only determines the shapes of the variables, is removed from the traced program.
-    """
-
-    # `is_double` only separates the entries of the cache, because a traced program has fixed dtypes.
-    @functools.cache
-    def trace(structure: Any, shapes: tuple, is_double: bool) -> tuple[Callable, Any]:
-        with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
-            traced, variables = jax.make_jaxpr(init, return_shape=True)(*structure.unflatten(shapes))
-        program = open_program(traced)
-        program, _ = unstable.dce_jaxpr(program, [True] * len(program.outvars), instantiate=True)
-        return functools.partial(unstable.eval_jaxpr, program, list_constants(traced)), jax.tree.structure(variables)
-
-    @jax.jit
-    def initialize(key: jax.Array, x: PyTree) -> PyTree:
-        leaves, structure = jax.tree.flatten((key, x))
-        shapes = tuple(jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves)
-        run, variables = trace(structure, shapes, jax.enable_x64.value)
-        return variables.unflatten(run(*leaves))
-
-    return initialize
 
 
 def _is_sown(collection: PyTree) -> bool:

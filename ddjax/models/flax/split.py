@@ -1,5 +1,6 @@
 """NNX modules as pure functions of their state, their inputs, their mode and a key."""
 
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -18,8 +19,9 @@ from ddjax.models.flax.conventions import (
     read_linen_convention,
     set_flag_fields,
 )
-from ddjax.models.flax.functional import MUTABLE, FunctionalModule
+from ddjax.models.flax.functional import MUTABLE, FunctionalModule, check_collections
 from ddjax.models.normalization import BatchNorm, intercept_batch_norm
+from ddjax.models.parameters import name_path, split_complex
 from ddjax.models.views import OnView
 from ddjax.stacked import mark_statistics
 from ddjax.types import PyTree, working_dtype
@@ -33,7 +35,8 @@ class Effects(NamedTuple):
     """What a call did besides computing outputs.
 
     Attributes:
-      statistics: the new values of the variables that are no parameters; `None` for each unchanged variable.
+      statistics: the new values of the variables that are no parameters; `None` for those that no layer or transform
+        has assigned to.
       module: the module after the call.
     """
 
@@ -53,7 +56,8 @@ class SplitModule:
     Attributes:
       statistics: path → shape and original dtype of each running statistic.
       narrow_types: path → dtype of each variable that the module holds in fewer than 32 bits. `params` has a master
-        copy in full precision, which is rounded for each call.
+        copy in full precision, which is rounded for each call. It has a complex variable as real numbers `[…, 2]`, so
+        that all algorithms treat its two parts as they treat any other parameter.
       is_random: whether the module holds random keys or takes them in its call.
       flags: names of the arguments and fields that select the mode, apart from those of Flax's own layers.
 
@@ -67,6 +71,8 @@ class SplitModule:
         variables = leaves_by_path(nnx.to_pure_dict(nnx.state(module, nnx.Not(nnx.RngState))))
         _check_types(variables, self.statistics)
         self.narrow_types = {path: leaf.dtype for path, leaf in variables.items() if is_narrow_float(leaf)}
+        self._complex_types = {path: leaf.dtype for path, leaf in variables.items() if jnp.iscomplexobj(leaf)}
+        _refuse_gradient_overwrites(module)
         conventions = [*list_conventions(module)]
         takes_keys = any(convention.keys for convention in conventions)
         self.is_random = takes_keys or bool(jax.tree.leaves(self._rng_state))
@@ -86,16 +92,19 @@ class SplitModule:
         for training in (False, True):
             for layer in layers:
                 self.flags.update(_set_mode(layer, training))
-            _call_own_mode_method(module, training)  # last, because the user's method may exempt some layers
-            self._definitions[training] = nnx.split(module)[0]
+            view = _apply_own_views(module, training)
+            _call_own_mode_method(view, training)  # last, because the user's method may exempt some layers
+            self._definitions[training] = nnx.split(view)[0]
 
     def restore_types(self, params: PyTree) -> PyTree:
-        """Turn the variables that are integers, Booleans or narrow floats in the module back into these types."""
+        """Give the variables that are integers, Booleans, narrow floats or complex in the module these types again."""
         discrete = {path: leaf.dtype for path, leaf in self.statistics.items() if _is_discrete(leaf)}
 
         def restore(path: tuple, leaf: jax.Array) -> jax.Array:
             if path in discrete:
                 return leaf.round().astype(discrete[path])
+            if path in self._complex_types and not jnp.iscomplexobj(leaf):
+                return jax.lax.complex(leaf[..., 0], leaf[..., 1]).astype(self._complex_types[path])
             if path in self.narrow_types and leaf.dtype != self.narrow_types[path]:
                 return round_to_dtype(leaf, self.narrow_types[path])
             return leaf
@@ -125,7 +134,7 @@ class SplitModule:
             outputs = (method or call_module)(module, x, training, key)
         if not (training and self.statistics):
             return outputs, Effects({}, module)
-        return outputs, Effects(_find_changed_statistics(params, module), module)
+        return outputs, Effects(_find_assigned_statistics(params, module), module)
 
     def _draw_rng_state(self, key: jax.Array | None, stream: int) -> tuple[PyTree, jax.Array]:
         """Return new values for the `nnx.Rngs` inside the module, and a further key for the arguments of its call.
@@ -145,17 +154,16 @@ class SplitModule:
         return jax.tree.unflatten(structure, drawn), jax.random.fold_in(key, len(leaves))
 
 
-def _find_changed_statistics(params: PyTree, module: nnx.Module) -> PyTree:
+def _find_assigned_statistics(params: PyTree, module: nnx.Module) -> PyTree:
     """Return the running statistics of a module after a call, with `None` for those that the call has left alone."""
     before = leaves_by_path(params)
     after = nnx.to_pure_dict(nnx.state(module, nnx.All(_STATISTICS, nnx.Not(nnx.Intermediate))))
 
-    def keep_if_changed(path: tuple, leaf: jax.Array) -> jax.Array | None:
-        # Traced values cannot be compared, but an assignment replaces the array. A new variable has been sown.
-        is_changed = path in before and leaf is not before[path]
-        return leaf.astype(float) if is_changed else None
+    def keep_if_assigned(path: tuple, leaf: jax.Array) -> jax.Array | None:
+        is_assigned = path in before and leaf is not before[path]  # a new variable has been sown
+        return split_complex(leaf).astype(float) if is_assigned else None
 
-    return jax.tree_util.tree_map_with_path(keep_if_changed, after)
+    return jax.tree_util.tree_map_with_path(keep_if_assigned, after)
 
 
 def make_abstract_module(build: Callable[[nnx.Rngs], nnx.Module]) -> nnx.Module:
@@ -184,13 +192,13 @@ def extract_params(module: nnx.Module, constant: bool) -> PyTree:
 
 
 def widen_types(state: PyTree) -> PyTree:
-    """Convert integers, which are to be averaged, and floats of up to 32 bits to the precision of the run."""
+    """Convert integers, which are to be averaged, floats of up to 32 bits, and complex numbers to the run's floats."""
 
     def widen(leaf: jax.Array) -> jax.Array:
         is_narrow = leaf.dtype == jnp.float32 or is_narrow_float(leaf) or _is_discrete(leaf)
         return leaf.astype(working_dtype()) if is_narrow else leaf
 
-    return jax.tree.map(lambda leaf: widen(jnp.asarray(leaf)), state)
+    return jax.tree.map(lambda leaf: widen(split_complex(jnp.asarray(leaf))), state)
 
 
 def call_module(module: Any, x: jax.Array, training: bool, key: jax.Array | None) -> Any:
@@ -263,6 +271,24 @@ def _is_disabled_dropout(layer: Any) -> bool:
     return isinstance(layer, nnx.Dropout) and layer.rngs is None and bool(layer.deterministic)
 
 
+def _has_own_view(path: Any, layer: Any) -> bool:
+    return hasattr(layer, "set_view") and not is_library_layer(layer)
+
+
+def _apply_own_views(module: nnx.Module, training: bool) -> nnx.Module:
+    """Return Flax's view of a module in one mode, for the user's layers that have the method `set_view`."""
+    if not any(itertools.starmap(_has_own_view, nnx.iter_modules(module))):
+        return module
+    flags: dict[str, Any] = {name: value == training for name, value in FLAGS.items()}
+    return nnx.view(module, only=_has_own_view, raise_if_not_found=False, **flags)
+
+
+def _refuse_gradient_overwrites(module: nnx.Module) -> None:
+    """Refuse the scales of Linen's FP8 layers inside an NNX module."""
+    kinds = {type(variable).__name__ for _, variable in nnx.to_flat_state(nnx.state(module))}
+    check_collections(kinds)
+
+
 def _call_own_mode_method(module: nnx.Module, training: bool) -> None:
     """Call `train()` or `eval()` if the module's class overrides that method."""
     name = "train" if training else "eval"
@@ -302,7 +328,7 @@ def _is_discrete(leaf: Any) -> bool:
 
 def _check_types(variables: dict[Any, Any], statistics: dict[Any, Any]) -> None:
     for path, leaf in variables.items():
-        name = jax.tree_util.keystr(path, simple=True, separator=".")
+        name = name_path(path)
         if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key) or leaf.dtype == jnp.uint32:
             raise InputError(f"the model stores the random key {name}; keep keys in nnx.Rngs, or take them in the call")
         if _is_discrete(leaf) and path not in statistics:

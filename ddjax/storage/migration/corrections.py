@@ -322,6 +322,16 @@ def _may_distill_test_inputs(run: _Run) -> bool:
     return examine_dataset(run.config, lambda dataset: bool(find_test_inputs(dataset, dataset.x_test).any()))
 
 
+def _sends_parameters(run: _Run) -> bool:
+    entry = ALGORITHMS.own.get(run.algorithm)
+    return not entry or entry.offers == "parameters" or bool(run["parameters_every"])
+
+
+def _applies_muon_to_dense_layers(run: _Run) -> bool:
+    optimizers = [record for label, record in run.config.get("identities", {}).items() if "optimizer" in label]
+    return "muon" in repr([run["optimizer"], optimizers]).lower() and not run.has_own("models", MODELS)
+
+
 def _tests_on_copies(run: _Run) -> bool:
     has_copies = (run.data.get("duplicates") or 0) > 1 or _has_note(run, "copies of an example")
     if not (has_copies and (run["new_devices"] or run["audit"])):
@@ -825,5 +835,11 @@ _CORRECTIONS = (
         "devices that had missed the server spent simulated time and energy on distillation",
         lambda run: run["clock"] and run["message_loss"] and run.algorithm in ("ds_fl", "fedmd", "kt_pfl"),
     ),
+    Correction(
+        15,
+        "variables that training never changes were sent, and counted, in every message",
+        lambda run: _has_note(run, "that training never changes") and _sends_parameters(run),
+    ),
+    Correction(15, "Muon scaled the steps of built-in dense layers wrongly", _applies_muon_to_dense_layers),
     Correction(15, "the reference set could contain inputs of the test set", _may_distill_test_inputs),
 )

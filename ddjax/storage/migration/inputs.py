@@ -31,6 +31,7 @@ from ddjax.storage.stored_settings import list_requested_flags
 _SOURCES = "dataset", "target_column", "partition", "reference_dataset", "topology"
 _DEFECTS = re.compile("number the rows|unique identifiers|only in capitalization|far from all other numbers")
 _GUESSES = re.compile("read with|counts as missing|are predicted as numbers|identifies the rows")
+_GUESSES_OF_14 = re.compile("whole-number targets are read as classes|identifies the rows")
 
 
 def list_file_digests(config: Mapping[str, Any]) -> dict[str, str]:
@@ -109,6 +110,8 @@ def _has_noted_defects(config: Mapping[str, Any]) -> bool:
     notes = " ".join([*data.get("notes", ()), *(column.get("why", "") for column in data.get("columns", ()))])
     if config["revision"] <= 12 and (data.get("duplicates") or _DEFECTS.search(notes)):
         return True
+    if config["revision"] == 14:
+        return bool(_GUESSES_OF_14.search(notes))
     return config["revision"] <= 13 and bool(_GUESSES.search(notes))
 
 

@@ -57,7 +57,7 @@ def search(monkeypatch):
             simulation = types.SimpleNamespace(
                 init=lambda key: (), mesh=None, layout=(), shapes=types.SimpleNamespace(state=()), strategies=strategies
             )
-            return types.SimpleNamespace(simulation=simulation, settings=Record())
+            return types.SimpleNamespace(simulation=simulation, record=Record())
 
         monkeypatch.setattr(autotuning, "check_and_describe_memory", lambda simulation: "")
         monkeypatch.setattr(autotuning, "_identify_program", lambda built: repr(built.simulation.strategies))
@@ -177,7 +177,7 @@ def test_a_sweep_times_each_program_once(timed, tmp_path, monkeypatch, capsys):
 def test_a_long_run_suggests_the_flag_once(rounds, autotune, count):
     lines = []
     advice = training._AutotuneAdvice(lines.append)
-    experiment = types.SimpleNamespace(settings=plain_record(rounds=rounds, autotune=autotune))
+    experiment = types.SimpleNamespace(record=plain_record(rounds=rounds, autotune=autotune))
     for done in (0, 1, 100, 200):  # at one round per second
         advice.on_progress(types.SimpleNamespace(experiment=experiment, progress=Progress(done, done, 0), folder=None))
     assert len(lines) == count

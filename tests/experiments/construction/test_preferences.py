@@ -50,15 +50,15 @@ def test_the_default_run_has_the_plain_defaults():
 
 
 @pytest.mark.parametrize(
-    ("classes", "divergence", "weight", "temperature"),
-    [(10, "squared_euclidean", 10, 0.1), (11, "kl", 1, 0.09), (100, "kl", 1, 0.03)],
+    ("classes", "divergence", "warmup", "temperature"),
+    [(10, "squared_euclidean", 0, 0.1), (11, "kl", 1000, 0.09), (100, "kl", 1000, 0.03)],
 )
-def test_the_loss_and_the_sharpening_follow_the_number_of_classes(classes, divergence, weight, temperature):
+def test_the_loss_and_the_sharpening_follow_the_number_of_classes(classes, divergence, warmup, temperature):
     data = draw_classes(classes)
     record = decide_record(dataset=data)
-    assert (record.divergence, record.distillation_weight, record.polyak_limit) == (divergence, weight, 1)
-    assert decide_record(dataset=data, divergence=divergence).distillation_weight == weight
-    assert decide_record(dataset=data, models="linear").distillation_weight == 10
+    assert (record.divergence, record.distillation_warmup, record.polyak_limit) == (divergence, warmup, 1)
+    assert decide_record(dataset=data, divergence=divergence).distillation_warmup == warmup
+    assert decide_record(dataset=data, models="linear").distillation_warmup == 0
     assert decide_record(dataset=data, divergence="squared_euclidean").distillation_weight == 10
     assert decide_record(dataset=data, algorithm="ds_fl").sharpening_temperature == temperature
 
