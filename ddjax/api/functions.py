@@ -1,5 +1,7 @@
 """The functions `ddjax.train`, `ddjax.sweep` and `ddjax.report`."""
 
+from __future__ import annotations  # so that `inspect.signature` needs none of the late imports
+
 import contextlib
 import inspect
 import signal

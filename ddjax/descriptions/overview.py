@@ -132,15 +132,18 @@ def _describe_distillation_weight(experiment: Experiment) -> str:
     if "polyak_limit" not in settings.entry.names and not is_users:
         return ""
     weight = f"distillation weight {settings.distillation_weight:g}"
+    unlimited = f"constant {weight}"
+    if "distillation_warmup" in settings.used and (rounds := settings.distillation_warmup):
+        weight = unlimited = f"{weight} after a rise from {settings.distillation_weight / 10:g} in {rounds:,} rounds"
     if "polyak_limit" in {*settings.entry.names} - settings.used:
-        return f"constant {weight}; Polyak's limit needs SGD without clipping or masks"
+        return f"{unlimited}; Polyak's limit needs SGD without clipping or masks"
     if not settings.polyak_limit:
-        return f"constant {weight}"
+        return unlimited
     is_limited = [group.learner.step_sizes is not None for group in experiment.population.groups]
     if not any(is_limited):
-        return f"constant {weight}; Polyak's limit does not apply to models with BatchNorm"
+        return f"{unlimited}; Polyak's limit does not apply to models with BatchNorm"
     text = f"{weight}, lowered in steps that would overshoot"
-    return text if all(is_limited) else f"{text}, but constant for models with BatchNorm"
+    return text if all(is_limited) else f"{text}, but not for models with BatchNorm"
 
 
 def _describe_clock(experiment: Experiment) -> str:
@@ -273,6 +276,8 @@ def data_lines(experiment: Experiment) -> list[str]:
     if examples["reference"] and not experiment.simulation.reference_bytes:
         algorithm = experiment.record.algorithm  # a sweep prints these lines for only one of its algorithms
         lines[-1] = f"reference  from {reference['source']}{extent}; {algorithm} does not send it to the devices"
+    elif experiment.simulation.reference_share:
+        lines[-1] += "; devices get, and pay for, an example when the growing window reaches it"
     if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
         lines[-1] += f"; disagreement is measured on {sample} of its examples"
     settings = experiment.record

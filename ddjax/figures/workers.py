@@ -4,6 +4,8 @@ import contextlib
 import multiprocessing
 import multiprocessing.pool
 import signal
+import sys
+import types
 from collections.abc import Iterator, Sequence
 
 from ddjax.figures.line_figure import Drawing, Panel, draw_panel
@@ -13,12 +15,22 @@ _MOST_WORKERS = 8  # each takes about 300 MB
 
 @contextlib.contextmanager
 def start_workers(count: int) -> Iterator[multiprocessing.pool.Pool | None]:
-    """Start processes, which import their libraries while the caller reads; with a `count` of 0, yield `None`."""
-    if not count:
-        yield None
-        return
-    with multiprocessing.get_context("spawn").Pool(min(count, _MOST_WORKERS), _ignore_interrupts) as pool:
+    """Start processes, which import their libraries while the caller reads; yield `None` if there are none."""
+    with _start_pool(min(count, _MOST_WORKERS)) or contextlib.nullcontext() as pool:
         yield pool
+
+
+def _start_pool(count: int) -> multiprocessing.pool.Pool | None:
+    if not count:
+        return None
+    # A worker would import the main script, and so run it again if it has no guard.
+    script, sys.modules["__main__"] = sys.modules["__main__"], types.ModuleType("__main__")
+    try:
+        return multiprocessing.get_context("spawn").Pool(count, _ignore_interrupts)
+    except OSError, ImportError:  # the machine has no semaphores, as with a read-only /dev/shm
+        return None
+    finally:
+        sys.modules["__main__"] = script
 
 
 def _ignore_interrupts() -> None:

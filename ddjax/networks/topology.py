@@ -6,6 +6,8 @@ needs a column-stochastic matrix. A row-stochastic matrix is enough for mixers t
 such as gossip.
 """
 
+from __future__ import annotations  # so that `inspect.signature` needs none of the late imports
+
 import functools
 import math
 from collections.abc import Callable, Sequence

@@ -4,6 +4,8 @@ ddjax does not search for a doubly stochastic matrix on an irregular directed gr
 whereas push-sum needs only each device's own out-degree.
 """
 
+from __future__ import annotations  # so that `inspect.signature` needs none of the late imports
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -88,8 +88,11 @@ class UsedSettings(Mapping[str, Any]):
 
     def __getattr__(self, name: str) -> Any:
         if name not in vars(self).get("decisions", ()):
-            raise AttributeError(f"the run uses no setting {name!r}")
+            raise AttributeError(f"the run uses no setting {name!r}", name=name, obj=self)
         return self[name]
+
+    def __dir__(self) -> list[str]:
+        return [*super().__dir__(), *self.decisions]  # for completion, and for Python's suggestions after a typo
 
     def __repr__(self) -> str:
         return repr(dict(self))

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-import cloudpickle
-
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
 from ddjax.algorithms.dynamic_averaging import BALANCING
 from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
@@ -24,6 +22,7 @@ from ddjax.schedules import SCHEDULES
 from ddjax.settings.fields import FLAG_NAMES, Field, Role, Sweep, builtin_fields, setting
 from ddjax.settings.keywords import Converted, convert_keywords, include_named_files
 from ddjax.settings.parameters import offer_parameters, setting_fields
+from ddjax.settings.pickling import pickle_with_functions
 from ddjax.simulation import SELECTIONS
 from ddjax.text.phrases import install_hint
 
@@ -1275,7 +1274,7 @@ class Settings:
         return f"Settings({', '.join(f'{name}={value!r}' for name, value in self.list_keywords().items())})"
 
     def __reduce__(self) -> tuple:
-        return _unpickle_request, (cloudpickle.dumps(vars(self)),)  # for local functions, as Optax has them
+        return _unpickle_request, (pickle_with_functions(vars(self)),)
 
     def __eq__(self, settings: object) -> bool:
         """Compare the values; a Python object differs from a registered component of the same name."""

@@ -1,17 +1,17 @@
-"""Folders into which only one process may write at a time, on any file system of a cluster."""
+"""Folders into which only one process may write at a time, also on NFS and Lustre."""
 
 import contextlib
 import os
 from pathlib import Path
 
-import filelock
 import psutil
 
+from ddjax.backend.leases import Lease
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.storage.files import is_vacant
 
-_LOCK = ".ddjax-lease"  # filelock never takes an empty file, such as one that `flock` has left
+_LOCK = ".ddjax-lease"
 _TRIES = 1000  # attempts to make a folder that other runs keep removing, or whose names they keep taking
 _LEASE_SECONDS = 30.0
 
@@ -62,9 +62,8 @@ class FolderLock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the file still names this process; the lease itself learns of a loss only with its next renewals."""
-        owner = self._lock.owner
-        return owner is not None and owner.token == self._lock.token
+        """Whether this process still has the folder; a file that cannot be read is no loss."""
+        return self._lock.is_held
 
     def release(self) -> None:
         """Release the lock, and remove the folders that this object created if they are still empty."""
@@ -74,33 +73,33 @@ class FolderLock:
                 folder.rmdir()  # fails if the folder is not empty
 
 
-def _acquire_lock(file: Path, name: str) -> filelock.SoftFileLease:
+def _acquire_lock(file: Path, name: str) -> Lease:
     """Take the lease on a file, and make its folder if that is missing; `name` describes the folder in errors."""
     for _ in range(_TRIES):
-        lock = filelock.SoftFileLease(file, lease_duration=_LEASE_SECONDS, thread_local=False)
+        lease = Lease(file, _LEASE_SECONDS)
         with contextlib.suppress(FileNotFoundError):  # another run found the folder empty and removed it
-            if _wait_for_lease(lock, name):
-                return lock
-            raise InputError(f"{name} is in use by another process; name another folder")
+            if _wait_for_lease(lease, name):
+                return lease
+            holder = " (process {} on {})".format(*lease.holder) if lease.holder else ""
+            raise InputError(f"{name} is in use by another process{holder}, which holds {_LOCK}; name another folder")
     raise InputError(f"{name} cannot be made: the folder is missing after {_TRIES} attempts")
 
 
-def _wait_for_lease(lock: filelock.SoftFileLease, name: str) -> bool:
+def _wait_for_lease(lease: Lease, name: str) -> bool:
     """Take a lease, unless its holder lives on this host, or renews it from another; return whether that worked."""
-    with contextlib.suppress(filelock.Timeout):
-        return bool(lock.acquire(timeout=0.5))
-    if _is_open_on_this_host(lock):
+    if lease.try_now():
+        return True
+    if _is_open_on_this_host(lease):
         return False
-    with contextlib.suppress(filelock.Timeout), waiting_for(f"waiting for the lock of {name} to expire"):
-        return bool(lock.acquire(timeout=_LEASE_SECONDS + 3))
-    return False
+    with waiting_for(f"waiting for the lock of {name} to expire"):
+        return lease.outwait()
 
 
-def _is_open_on_this_host(lock: filelock.SoftFileLease) -> bool:
+def _is_open_on_this_host(lease: Lease) -> bool:
     """Return whether a process here has the lease's file open; a copy of its folder only names that process."""
     with contextlib.suppress(psutil.Error, OSError):
-        files = psutil.Process(owner.pid).open_files() if (owner := lock.owner) else []
-        return any(os.path.samefile(file.path, lock.lock_file) for file in files if _LOCK in file.path)
+        files = psutil.Process(holder[0]).open_files() if (holder := lease.holder) else []
+        return any(os.path.samefile(file.path, lease.file) for file in files if _LOCK in file.path)
     return False
 
 

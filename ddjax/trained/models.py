@@ -241,8 +241,8 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         that of the run's first model.
         """
         trained = self._models[0] if device is None else self.select(device)[0]
-        if device is not None and not trained.view.is_whole:
-            x = x.take(range(*trained.view.find_range(x.shape[1:])), 1 if x.ndim == 2 else 2)
+        if device is not None:
+            x = _select_view(x, trained.view)
         with execution.precision_scope(Record(precision=self._config["flags"]["precision"])), self._recorded():
             if self._can_construct(trained) and (device is not None or trained.view.is_whole):
                 make = self._constructor(trained.model, trained.view)
@@ -254,11 +254,14 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
     def _reshape_for_jax(self, x: np.ndarray, device: str | int | None) -> np.ndarray:
         """Give inputs `[M, …]` the shape that the user's JAX model of a device got in training."""
         trained = self._models[0] if device is None else self.select(device)[0]
-        if not trained.included or not trained.view.is_whole or self._customization.interface:
+        if not trained.included or self._customization.interface or (device is None and not trained.view.is_whole):
             return x
+        x = _select_view(x, trained.view)
         with execution.precision_scope(Record(precision=self._config["flags"]["precision"])), self._recorded():
             make: Any = None if self._can_construct(trained) else self._constructor(trained.model, trained.view)
-        is_reshaped = make and make.behavior and make.behavior.layout != tuple(self._config["data"]["inputs"]["shape"])
+        is_reshaped = (
+            make and make.behavior and (make.behavior.layout != tuple(self._config["data"]["inputs"]["shape"]))
+        )
         return x.reshape(len(x), *make.behavior.layout) if is_reshaped else x
 
     def _can_construct(self, trained: Trained) -> bool:
@@ -434,3 +437,8 @@ def _explain_missing_models(folder: Path) -> str:
     if not counts["trained"]:
         return f"{start} its algorithm has none"
     return f"{start} they need {counts['megabytes']:,} MB; train again with a larger --model_megabytes"
+
+
+def _select_view(x: np.ndarray, view: FeatureView) -> np.ndarray:
+    """Return the columns of inputs `[M, …]` that a device with this view sees."""
+    return x if view.is_whole else x.take(range(*view.find_range(x.shape[1:])), 1 if x.ndim == 2 else 2)

@@ -1,5 +1,7 @@
 """Access to the results and trained models of a run, whether they are in its output folder or still in memory."""
 
+from __future__ import annotations  # so that `inspect.signature` needs none of the late imports
+
 import base64
 import contextlib
 import dataclasses
@@ -231,7 +233,8 @@ class TrainedRun:
 
         Preprocessing may, for instance, scale the values and move the channels to the last axis. If a user's JAX model
         needed another shape in training, such as `[M, H, W, 1]` for gray images, the result has that shape. The model
-        is that of `device`, or else the run's first model.
+        is that of `device`, or else the run's first model. With `feature_views`, such a model of a `device` gets only
+        its own columns.
         """
         x = self._read(data).x
         if fields := self._metadata["inputs"].get(INPUT_FIELDS):

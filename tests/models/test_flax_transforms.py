@@ -248,13 +248,14 @@ def test_a_table_from_a_key_stays_on_its_device():
         def __init__(self, rngs):
             self.directions = jax.random.normal(rngs.params(), (WIDTH, 8))
             self.phases = jnp.arange(8.0)
+            self.mask = jnp.arange(8) < 6
             self.head = nnx.Linear(8, CLASSES, rngs=rngs)
 
         def __call__(self, x):
-            return self.head(jnp.cos(x @ self.directions + self.phases))
+            return self.head(jnp.where(self.mask, jnp.cos(x @ self.directions + self.phases), 0))
 
     ((_, frozen),) = build(dataset=RUN["dataset"], algorithm="local", models=Features).customization.frozen
-    assert [*frozen.arrays] == ["phases"]
+    assert [*frozen.arrays] == ["mask", "phases"]
 
 
 @pytest.mark.slow
@@ -307,3 +308,11 @@ def test_muon_steps_on_a_built_in_model_as_on_its_matrices_in_the_layout_of_flax
 
     updates, _ = optimizer.update(jax.grad(loss)(before), optimizer.init(before), before)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-3), after, optax.apply_updates(before, updates))
+
+
+@pytest.mark.slow
+def test_a_device_with_a_feature_view_gets_examples_that_fit_its_variables():
+    model = linen.Dense(CLASSES)
+    run = ddjax.train(**RUN | {"algorithm": "local"}, models=model, feature_views=2, rounds=1)
+    probabilities = jax.nn.softmax(model.apply(run.variables(1), run.examples(TEST[0], 1)))
+    np.testing.assert_allclose(probabilities, run.predict(TEST[0], 1).iloc[:, -CLASSES:], atol=1e-5)

@@ -8,12 +8,14 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from unittest import mock
 
 import psutil
 import pytest
 
 import ddjax
+from ddjax.backend import leases
 from ddjax.storage import folder_lock
 from ddjax.storage.folder_lock import FolderLock
 
@@ -70,7 +72,9 @@ def test_a_living_process_keeps_its_folder_and_a_killed_one_loses_it(tmp_path, h
     with start(HOLD, tmp_path, host) as process:
         if host != "node17":
             process.send_signal(signal.SIGSTOP)
-        with pytest.raises(ddjax.InputError, match="in use by another process"):
+        with pytest.raises(
+            ddjax.InputError, match=rf"in use by another process .process {process.pid} on .*ddjax-lease"
+        ):
             FolderLock(str(tmp_path), "")
     lock = FolderLock(str(tmp_path), "")
     assert lock.is_held
@@ -108,3 +112,46 @@ def test_a_suspended_run_on_another_host_writes_nothing_after_it_has_lost_its_fo
         resumed.metrics["loss"][1:].tolist()
         == ddjax.train(**RUN | {"checkpoint_every": 0}).metrics["loss"][1:].tolist()
     )
+
+
+def test_a_failed_read_and_a_snapshot_by_hard_links_are_no_loss(tmp_path):
+    lock = FolderLock(str(tmp_path / "run"), "")
+    os.link(tmp_path / "run/.ddjax-lease", tmp_path / "snapshot")
+    assert lock.is_held
+    with mock.patch("pathlib.Path.read_bytes", side_effect=OSError(errno.ESTALE, "Stale file handle")):
+        assert lock.is_held
+    lock.release()
+    assert not lock.is_held
+
+
+@pytest.mark.parametrize("is_linked", [False, True], ids=["empty", "with a hard link"])
+def test_a_lease_that_nobody_renews_expires(tmp_path, monkeypatch, is_linked):
+    monkeypatch.setattr(folder_lock, "_LEASE_SECONDS", 0.3)
+    monkeypatch.setattr(leases, "_TOLERANCE", 0.3)
+    file = tmp_path / "run/.ddjax-lease"
+    lock = FolderLock(str(file.parent), "", resume=True)
+    content = file.read_bytes()
+    lock.release()
+    file.parent.mkdir()
+    file.write_bytes(content if is_linked else b"")
+    if is_linked:
+        os.link(file, tmp_path / "snapshot")
+    lock = FolderLock(str(file.parent), "")
+    assert lock.is_held
+    lock.release()
+
+
+def test_renewals_go_on_after_an_outage(tmp_path):
+    lease = leases.Lease(tmp_path / "lease", 0.3)
+    assert lease.try_now()
+    deadline = time.monotonic() + 60
+    with mock.patch("os.utime", side_effect=OSError(errno.EIO, "Input/output error")):
+        while not lease._lock.compromise and time.monotonic() < deadline:
+            time.sleep(0.05)
+        before = lease.file.stat().st_mtime_ns
+    while lease.file.stat().st_mtime_ns == before and time.monotonic() < deadline:
+        time.sleep(0.05)
+    assert lease._lock.compromise
+    assert lease.file.stat().st_mtime_ns != before
+    assert lease.is_held
+    lease.release()

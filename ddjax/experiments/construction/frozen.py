@@ -83,7 +83,7 @@ def _find_tables(model: Constructor) -> frozenset[str]:
         return frozenset()
     names = sorted(name_constants(model.behavior, make_abstract_module(model)))
     program = open_program(jax.make_jaxpr(functools.partial(_draw_arrays, model, names))(abstract_key()))
-    is_drawn = (dce_jaxpr(program, [other == name for other in names])[1][0] for name in names)
+    is_drawn = (dce_jaxpr(program, [result == name for result in names])[1][0] for name in names)
     return frozenset(name for name, reads_key in zip(names, is_drawn, strict=True) if not reads_key)
 
 

@@ -74,7 +74,9 @@ def prefer_early_gossip(settings: Record) -> Preferences:
     if is_dsgd and settings.compressor and COMPRESSORS.parse(settings.compressor).entry is COMPRESSORS.own["low_rank"]:
         yield (
             "choco_initial_step_size",
-            Preference(0.4, "the stable step size mixes low-rank messages too slowly at first"),
+            Preference(
+                0.4, "low_rank mixes too slowly at first; until it has decayed, this replaces a smaller step size"
+            ),
         )
 
 

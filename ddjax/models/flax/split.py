@@ -101,7 +101,7 @@ class SplitModule:
         discrete = {path: leaf.dtype for path, leaf in self.statistics.items() if _is_discrete(leaf)}
 
         def restore(path: tuple, leaf: jax.Array) -> jax.Array:
-            if path in discrete:
+            if path in discrete and leaf.dtype != discrete[path]:
                 return leaf.round().astype(discrete[path])
             if path in self._complex_types and not jnp.iscomplexobj(leaf):
                 return jax.lax.complex(leaf[..., 0], leaf[..., 1]).astype(self._complex_types[path])

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import sys
+import time
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from pathlib import Path
@@ -21,6 +22,7 @@ from ddjax.text.phrases import install_hint
 
 _SPEC = re.compile(r"(.*?)(?::([\d*]+\.[\d*]+\.[\d*]+))?(?::([\w-]+))?$")
 _VERSION = re.compile(r"\d+\.\d+\.\d+")
+_LEASE_SECONDS = 30.0
 _LOCK_SECONDS = 24 * 3600
 _CONNECT_SECONDS = 10
 
@@ -81,19 +83,24 @@ def _list_versions(folder: Path, pattern: str) -> list[Path]:
 
 def _prepare_once(root: Path, name: str, version: str) -> Path:
     """Prepare a dataset, unless another process does so first."""
-    import filelock
+    from ddjax.backend.leases import Lease
 
     if "://" in str(root):
         raise InputError(f"tfds:{name} is not prepared in {root}; prepare it in a local --data_dir, and copy it there")
     with _explain_failures(name, root), _without_bucket():
         builder = _make_builder(root, name, version)
         root.mkdir(parents=True, exist_ok=True)
-        lock = filelock.SoftFileLease(root / f".{builder.name}.lock", timeout=_LOCK_SECONDS)
+        lease = Lease(root / f".{builder.name}.lease", _LEASE_SECONDS)
+        deadline = time.monotonic() + _LOCK_SECONDS
         with waiting_for(f"waiting for another process that prepares tfds:{name}"):
-            acquired = lock.acquire()
-        with acquired:
+            while not lease.outwait():
+                if time.monotonic() > deadline:
+                    raise InputError(f"another process has held {str(lease.file)!r} for a day; end it, or wait for it")
+        try:
             if not builder.is_prepared():
                 _download_and_prepare(builder, root)
+        finally:
+            lease.release()
     return Path(builder.data_dir)
 
 
