@@ -60,4 +60,4 @@ def describe_frozen_parameters(experiment: Experiment) -> Iterator[str]:
     for (model, _), frozen in experiment.customization.frozen:
         count = sum(array.size for array in frozen.arrays.values())
         names = join_names([*frozen.arrays], 4)
-        yield f"frozen     {count:,} further numbers of {model} never change, so all devices share them and never send them: {names}"
+        yield f"frozen     {count:,} constants of {model}, which all devices share and never send: {names}"

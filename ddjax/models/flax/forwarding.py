@@ -34,7 +34,7 @@ def _list_forwarded(equation: JaxprEqn) -> list[int | None]:
         return _list_forwarded_by_scan(equation, *programs)
     if name == "cond":  # the first operand chooses the branch
         sides = zip(*map(_list_passed_inputs, programs), strict=True)
-        return [first + 1 if first is not None and {*others} <= {first} else None for first, *others in sides]
+        return [first + 1 if first is not None and {*rest} <= {first} else None for first, *rest in sides]
     is_call = len(programs) == 1 and _list_types(programs[0]) == _list_types(equation)
     return _list_passed_inputs(programs[0]) if is_call and not name.startswith("reduce") else [None] * count
 
