@@ -72,9 +72,9 @@ def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     if "origins" not in config:
         config |= {**_record_origins(config, origin.defaults), "format": FORMAT, ORIGIN: origin._asdict()}
         config.pop("picked")
-    if kept := keep_whole_reference(config["flags"], config["revision"]):
-        origins = list_origins({name: Decision(value, Origin.STORED) for name, value in kept.items()})
-        config |= {"flags": config["flags"] | kept, "origins": config["origins"] | origins}
+    if earlier := keep_whole_reference(config["flags"], config["revision"]):
+        origins = list_origins({name: Decision(value, Origin.STORED) for name, value in earlier.items()})
+        config |= {"flags": config["flags"] | earlier, "origins": config["origins"] | origins}
     config = fill_flags(config)
     config["flags"] |= name_earlier_time_constants(config["flags"])
     config["flags"]["adapters"] = _bind_adapters(config["flags"]["adapters"])

@@ -83,8 +83,8 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
 def _keep_defaults_of_14(plan: Mapping[str, Any]) -> dict[str, Any]:
     """Let the runs of a plan from 0.14 keep the defaults that have changed since."""
     cells = {name: values | keep_whole_reference(values, plan["revision"]) for name, values in plan["cells"].items()}
-    kept = plan.get(KEPT, {})
-    restored = {name: [*dict.fromkeys([*kept.get(name, ()), *_CHOSEN_SINCE_15])] for name in cells}
+    earlier = plan.get(KEPT, {})
+    restored = {name: [*dict.fromkeys([*earlier.get(name, ()), *_CHOSEN_SINCE_15])] for name in cells}
     return {**plan, "cells": cells, KEPT: restored}
 
 
