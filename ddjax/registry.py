@@ -31,13 +31,14 @@ _RESERVED = re.compile(
     "|seeds|zip|exclude|shard|scheduler|select|select_per|select_megabytes|trials|trial_seeds"
     "|points|window|endpoints|megabytes_per_day|days|steps"
     "|cell|status|reason|round|curve|x|time|place|lost|done|failed|diverged|validation|megabytes|worst_device"
-    "|disagreement|loss|distillation_loss|device_steps|rounds_per_second|automatic_settings|fixed_settings"
-    r"|(ensemble_)?(accuracy|mse)|(accuracy|mse)_(\w+_)?(mean|min|max|std|model)\w*|(bytes|seconds|joules)_\w+"
+    "|disagreement|evaluated_devices|loss|distillation_loss|device_steps|rounds_per_second|automatic_settings|fixed_settings"
+    r"|(ensemble_)?(accuracy|mse)|(accuracy|mse)_(\w+_)?(mean|min|max|std|model|sampling_error)\w*|(bytes|seconds|joules)_\w+"
     r"|(f1_macro|roc_auc|r2|perplexity|balanced_accuracy)_\w+"
 )
 # Later options of sweeps and studies, which `add_setting` may still replace.
 _LATER = re.compile(
     "grid|label|runs_at_once|all_accelerators|target_error|error|cost|step_sizes|weigh_by_examples|measure_at"
+    "|dry_run|gpus|gpu_gigabytes"
 )
 
 

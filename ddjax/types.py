@@ -419,8 +419,8 @@ class Algorithm(NamedTuple):
         - `passes`: how often a device goes through its local steps in a round, if not once. A deadline needs this
           number before the round.
         - ddjax itself sets `average` (the averaged model), `population` (the devices' learners), `scored` (a mask of
-          the devices to evaluate) and `disagreement_sample` (a number of reference examples), and uses them for
-          evaluation (see `simulation.metrics` and `simulation.personal`).
+          the devices to evaluate), `device_sample` (how to draw some of them) and `disagreement_sample` (a number of
+          reference examples), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
       mixers: the mixers that a run has given to the algorithm, by what they mix, such as `parameters`.
       list_messages: `(problem) →` a record of each message, if the algorithm is a rule, a method or a protocol.
       rule: what the trace of a consensus rule shows; `None` for other algorithms.

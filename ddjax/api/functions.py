@@ -228,6 +228,9 @@ def sweep(
       The table of `results.csv`: a row for each run and evaluation, with a column for each setting and each metric. If
         the setting `select` is used to choose the best hyperparameters, the table has the test results of the chosen
         configurations. With `shard`, it has the runs that all shards have finished so far, and may be empty.
+        With `dry_run`, it is the plan instead, with a row for each compiled program: the settings that tell programs
+        apart, `runs`, `finished`, `batch_width`, `accelerators`, `run_bytes`, `batch_bytes` and `shards`. Its `attrs`
+        have the peaks `host_bytes` and `accelerator_bytes`, and `result_bytes` and `checkpoint_bytes` for the disk.
 
     Raises:
       InputError: a setting, the data or the output folder is unsuitable, or every run has failed.
@@ -245,6 +248,7 @@ def sweep(
     from ddjax.reports.sources import read_interrupted_sweep
     from ddjax.sweeps.context import open_sweep
     from ddjax.sweeps.course import run_sweep
+    from ddjax.sweeps.dry_run import plan_dry_run
     from ddjax.sweeps.stored_plan import read_plan
 
     _refuse_positional("sweep", positional)
@@ -258,13 +262,15 @@ def sweep(
     ):
         keywords["output_dir"] = given_folder or Path(temporary, "sweep")
         request = read_with_presets(lambda: read_keywords(keywords, sweeping=True), {})
-        if not given_folder:
+        if not (given_folder or request.values["dry_run"]):
             _refuse_without_folder(request)
         if callbacks and request.values["scheduler"]:
             raise InputError("workers of a scheduler cannot call callbacks; use shard or tensorboard instead")
         options: Any = {"is_temporary": not given_folder, "make_callbacks": make_callbacks if callbacks else None}
         options["callback_code"] = [*make_callbacks.codes.values()]
         with open_sweep(request, _Reporter(verbose), **options) as (request, context):
+            if request.values["dry_run"]:
+                return plan_dry_run(request, context)
             folder = Path(request.values["output_dir"]).expanduser()
             is_permanent = given_folder and not context.mirror.url
             place = str(folder.resolve()) if is_permanent else ""

@@ -52,6 +52,8 @@ class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     validation_examples: Integers
     evaluate_on: Texts
     eval_examples: Integers
+    eval_devices: Integers
+    eval_all_at_end: Switches
     devices: Integers
     models: Any
     feature_views: Integers
@@ -203,3 +205,6 @@ class SweepKeywords(_Keywords[_Axis[int | Formula], _Axis[float | Formula], _Axi
     trial_seeds: int | None
     runs_at_once: int | None
     all_accelerators: bool | None
+    dry_run: bool | None
+    gpus: int | None
+    gpu_gigabytes: float | None

@@ -189,7 +189,8 @@ def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Proble
     if mesh.size == 1:
         public["x"] = as_flat_examples(problem.x)
         return sharding.place_on_mesh(problem._replace(**public), replicated)
-    layout = assign_rows_to_shards(problem.private_indices, problem.private_counts, mesh.size, tuple(groups))
+    holdings = problem.private_indices, problem.private_counts
+    layout = assign_rows_to_shards(*holdings, mesh.size, tuple(groups), len(problem.x))
     private: dict[str, Any] = {"x": layout.lay(problem.x, mesh), "y": layout.lay(problem.y, mesh)}
     stacked = {name: getattr(problem, name) for name in ("known", "protection")}
     stacked["private_indices"] = layout.indices
@@ -236,10 +237,11 @@ class Layout(NamedTuple):
         return Examples(jax.make_array_from_callback(shape, spread, rows), example_shape, self.groups)
 
 
-def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[int, ...]) -> Layout:
+def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[int, ...], examples: int) -> Layout:
     """Assign private examples to the shards of the devices that hold them.
 
-    Every shard is padded to the size of the fullest shard, which wastes memory under strong quantity skew.
+    Every shard is padded to the size of the fullest shard, which wastes memory under strong quantity skew. If the
+    devices of a shard hold more than all `examples`, because they share them, each shard gets one copy of all.
 
     Args:
       indices: `Problem.private_indices`, an array or a `jax.ShapeDtypeStruct`.
@@ -247,13 +249,17 @@ def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[
         assumed to hold `n_max` examples.
       shards: number of shards.
       groups: number of devices with each model architecture (see `place_problem`).
+      examples: number `M` of private examples.
     """
     devices, max_examples = indices.shape
     shard = np.concatenate([np.arange(size) // -(-size // shards) for size in groups])
     sizes = np.full(devices, max_examples) if isinstance(counts, jax.ShapeDtypeStruct) else np.asarray(counts)
     rows = int(np.bincount(shard, sizes, shards).max())
     if isinstance(indices, jax.ShapeDtypeStruct):
-        return Layout(indices, None, rows * shards, groups)
+        return Layout(indices, None, min(rows, examples) * shards, groups)
+    if rows > examples:
+        stored_rows = np.asarray(indices) + shard[:, None] * examples
+        return Layout(stored_rows.astype(np.int32), np.tile(np.arange(examples), shards), examples * shards, groups)
     order = np.argsort(shard, kind="stable")
     ends = np.cumsum(sizes[order])
     first = np.empty(devices, np.int64)  # first row of each device among the rows of its shard

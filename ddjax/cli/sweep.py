@@ -4,7 +4,7 @@
 
 The sweep writes into that folder: results.csv and results.parquet (a row per run and evaluation, a column per flag),
 timings.csv, failures.csv, and a folder per run. It ends with its main table if that fits the screen, and `ddjax report`
-draws the figures. After an interruption, the same command continues the sweep.
+draws the figures. After an interruption, the same command continues the sweep. --dry_run prints only the plan.
 """
 
 import contextlib
@@ -28,6 +28,7 @@ from ddjax.reports.read import read_results
 from ddjax.reports.record import attach_record, read_record
 from ddjax.sweeps import course, plan
 from ddjax.sweeps.context import Context, open_sweep
+from ddjax.sweeps.dry_run import plan_dry_run
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.sweeps.stored_plan import read_plan
 from ddjax.terminal import signals
@@ -103,7 +104,10 @@ def sweep(command_line: CommandLine, began: float | None = None) -> int:
     console = _Console()
     console.began = began or time.monotonic()
     with observe_waits(WaitDisplay()), open_sweep(command_line, console) as opened:
-        return course.run_sweep(*opened)
+        if not command_line.values["dry_run"]:
+            return course.run_sweep(*opened)
+        plan_dry_run(*opened)
+        return 0
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -60,7 +60,7 @@ class _Console(Callback):
 
     def on_end(self, run: RunState) -> None:
         if jax.process_index() == 0:
-            models = select_models(run.experiment, run.evaluation.score)
+            models = select_models(run.experiment)
             self.width = console.print_results(run.experiment, run.evaluation, run.summary, models)
 
 

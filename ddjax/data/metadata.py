@@ -10,6 +10,7 @@ from ddjax.data.copies import hash_rows
 from ddjax.data.dataset import TARGET_FIELDS, Dataset
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
+from ddjax.data.partitioning.overlap import has_overlap
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.reference_set import ReferenceRecord, ReferenceSet
@@ -83,7 +84,8 @@ class Inputs(TypedDict):
 class ExampleCounts(TypedDict):
     """Numbers of private, reference, validation and test examples, and the name of the partition among devices.
 
-    `evaluated_on` says on which set the run is evaluated: `test`, `validation` or `training`.
+    `evaluated_on` says on which set the run is evaluated: `test`, `validation` or `training`. If devices may share
+    examples, they make `private_draws` draws in all, which hit `private_distinct` different examples.
     """
 
     partition: str
@@ -92,6 +94,8 @@ class ExampleCounts(TypedDict):
     reference: int
     validation: int
     test: int
+    private_draws: NotRequired[int]
+    private_distinct: NotRequired[int]
     private_test: NotRequired[int]
     extra_test: NotRequired[int]
     evaluated_on: str
@@ -215,6 +219,9 @@ def describe_problem(
         test=len(rows.test),
         evaluated_on=options.evaluate_on,
     )
+    if has_overlap(options.partition):
+        examples["private_draws"] = int(counts.sum())
+        examples["private_distinct"] = len(np.unique(rows.private))
     if problem.private_test:
         examples["private_test"] = len(problem.private_test[0])
     return Metadata(

@@ -31,6 +31,7 @@ from ddjax.data.partitioning.holdings import (
 from ddjax.data.partitioning.index_files import put_unlisted_first, select_listed
 from ddjax.data.partitioning.local_tests import hold_out_local_tests
 from ddjax.data.partitioning.options import SplitOptions
+from ddjax.data.partitioning.overlap import check_overlap, has_overlap, index_shared_examples
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.partitioning.shifts import apply_shift
 from ddjax.data.partitioning.validation import remove_examples, split_validation
@@ -228,6 +229,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
       ((1037, 8, 8), 'float32')
     """
     options = SplitOptions(**choices)
+    check_overlap(options)
     network = as_network(network)
     keeps_all = options.evaluate_on == "training"
     dataset = load_dataset(dataset, seed=options.seed, partition=options.partition, needs_test_set=not keeps_all)
@@ -319,8 +321,14 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
                 basis, options.reference_dataset, options.reference_size, reference_rng
             )
     reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
+    overlaps = has_overlap(options.partition)
+    if overlaps and originals is None:  # an example of a local test set must be held out on every device
+        originals = np.arange(len(dataset.x_train))
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit, originals)
+    available = len(private)
     private, indices, sizes = index_partition(parts)
+    if overlaps:
+        private, indices = index_shared_examples(private, indices, available)
     if originals is not None:
         new_rows, new_holders = remove_seen_examples(new_rows, new_holders, private, originals)
     typical = _select_typical_inputs(dataset, reference_inputs[:0] if options.external else reference_inputs, private)

@@ -159,10 +159,12 @@ class PartitionEntry(Entry):
       by_label: whether the partition uses labels; if so, it cannot be used for regression.
       by_owner: whether each device holds the examples of an owner, such as a writer or a user. `build` then has the
         signature of `partitions.natural`.
+      overlaps: whether devices may share examples, so that `total` may exceed `M`.
     """
 
     by_label: bool = False
     by_owner: bool = False
+    overlaps: bool = False
 
 
 class _Partitions(Registry[PartitionEntry]):

@@ -261,6 +261,12 @@ def data_lines(experiment: Experiment) -> list[str]:
         f"{examples['reference']:,} reference, {_describe_held_out(examples)}"
     )
     lines.append(f"partition  {describe_partition(examples['partition'], experiment.record.dirichlet_alpha)}")
+    if "private_draws" in examples:
+        draws, distinct = examples["private_draws"], examples["private_distinct"]
+        lines.append(
+            f"overlap    {draws:,} draws of {distinct:,} different examples; each was drawn {draws / distinct:,.1f} "
+            "times on average"
+        )
     if owners:
         lines.append(f"owners     {_describe_owners(owners)}")
     reference = metadata["reference"]
@@ -517,6 +523,10 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     ]
     if math.isnan(last.disagreement):  # the models have no soft decisions
         rows.clear()
+    if last.sampling_error is not None:
+        sample = f"a random sample of {len(drop_nan(last.score)):,} of the {len(last.score):,} devices"
+        note = f"standard error of the mean {last.metric}; all scores, also the worst, are those of {sample}"
+        rows.insert(0, ("sampling error", f"{last.sampling_error:.2g}", note))
     if last.private_score is not None:
         *_, tail = result_rows.local_test_columns(last).values()
         note = f"{last.metric} that nine of ten devices reach on their local test sets"

@@ -78,6 +78,7 @@ def metrics_row(settings: Record, evaluation: Evaluation, reference: int = 0, fa
         f"{metric}_min": score.min(),
         f"{metric}_max": score.max(),
         f"{metric}_std": score.std(),
+        **(_describe_sample(evaluation) if settings.eval_devices else {}),
         **{
             f"{metric}_mean_{name}": values.mean()
             for name, values in scores_by_model(settings, evaluation.score, facts).items()
@@ -117,6 +118,12 @@ def metrics_row(settings: Record, evaluation: Evaluation, reference: int = 0, fa
         "seconds_train": round(seconds, 4),
         "rounds_per_second": round(evaluation.round / seconds, 2) if seconds else "",
     }
+
+
+def _describe_sample(evaluation: Evaluation) -> dict[str, Any]:
+    """Return the columns of a run that may score only some devices; the error is empty if it has scored all."""
+    error = "" if evaluation.sampling_error is None else evaluation.sampling_error
+    return {"evaluated_devices": len(drop_nan(evaluation.score)), f"{evaluation.metric}_sampling_error": error}
 
 
 def tabulate_evaluation(experiment: Experiment, evaluation: Evaluation) -> dict:

@@ -26,7 +26,7 @@ from ddjax.figures.figure_style import (
 )
 from ddjax.figures.layouts import graph_layout
 from ddjax.learning import TASKS
-from ddjax.simulation.summaries import format_score
+from ddjax.simulation.summaries import format_score, name_worst
 from ddjax.storage.files import find_newest
 from ddjax.text.units import format_bytes
 
@@ -113,9 +113,10 @@ def read_run(folder: Path, flags: dict[str, Any]) -> NetworkRecord:
     """
     metric, table = read_devices(find_newest(folder / "devices.csv"))
     scores = table.pivot(index="round", columns="device", values=metric)
-    scores = scores[scores.count(axis=1) == scores.count(axis=1).max()]  # complete evaluations only
+    sizes = table.groupby("round").size()
+    scores = scores[sizes == sizes.max()]  # complete evaluations only
     rounds = pick_rounds_to_draw(scores.index.tolist())
-    models = table.drop_duplicates("device").sort_values("device")["model"].to_numpy()
+    models = table.drop_duplicates("device", keep="last").sort_values("device")["model"].to_numpy()
     links = Links(np.empty((0, 2), int), np.empty(0))
     path = find_newest(folder / "links.csv")
     if len(models) <= DRAWN_DEVICES and path.exists():
@@ -154,8 +155,9 @@ def graph_figure(run: NetworkRecord, name: str) -> Figure:
         for axis, round, scores in zip(grid, run.rounds, run.scores, strict=False):
             mean = np.nanmean(scores)
             worst = getattr(np, f"nan{task.worst}")(scores)
+            label = name_worst(bool(run.flags.get("eval_devices")) and np.isnan(scores).any())
             axis.set_title(
-                f"round {round:,}\nmean {format_score(run.metric, mean)}, worst {format_score(run.metric, worst)}"
+                f"round {round:,}\nmean {format_score(run.metric, mean)}, {label} {format_score(run.metric, worst)}"
             )
             if positions is None:
                 draw_squares(axis, scores, run.models, norm, colormap)

@@ -280,7 +280,9 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
                 "y" if score == metric and AXES[metric][1] == "log" else ""
             )
             panels.append(Panel("", axes, lines, "", logarithmic, percent="y" if is_percentage(score) else ""))
-    return draw_figure(panels, "page", columns=2, key="mean over devices; bands reach to the worst and the best device")
+    devices = "a sample of the devices" if any(flags.get("eval_devices") for flags in settings) else "devices"
+    key = f"mean over {devices}; bands reach to the worst and the best device"
+    return draw_figure(panels, "page", columns=2, key=key)
 
 
 def _trace_devices(curve: Curve, score: str, cost: str) -> Line:

@@ -22,9 +22,8 @@ from ddjax.reports.comparison import Comparison, compare_runs, split_names
 from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, summarize_seeds
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import setting_title
-from ddjax.reports.measures import report_measures
 from ddjax.reports.networks import draw_graphs
-from ddjax.reports.notes import describe_redrawn_data, describe_run_warnings, describe_shrinking_data
+from ddjax.reports.notes import describe_redrawn_data, describe_run_warnings, describe_samples, describe_shrinking_data
 from ddjax.reports.page import MARK, Page, count_planned_runs, render_page
 from ddjax.reports.palettes import apply_palette
 from ddjax.reports.panels import (
@@ -93,11 +92,12 @@ class Report:
             self._goals = []
             self._notes.append(f"{LACKS_EVALUATIONS}.")
         self._curves, self._against_local = compare_with_local(sweep, add_bytes_to_target(sweep, curves, self._goals))
-        columns = list(report_measures(sweep.metric, own_scores=sweep.own_scores))
+        columns = list(sweep.measures)
         if self._against_local:
             columns.append("devices_harmed")
         columns += ["megabytes", *(f"to {goal:g}" for goal in self._goals)]
         self._summary = summarize_seeds(self._curves.cells, columns, self._table_spread)
+        self._notes += describe_samples(sweep, curves.cells)
         self._notes += describe_run_warnings(sweep, curves)
         self._notes += describe_redrawn_data(sweep) + describe_shrinking_data(sweep, curves)
         self.note = " ".join(self._notes)

@@ -15,8 +15,7 @@ from ddjax.figures.panels import check_spread, measure_spread
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_unequal_work, must_be_stated
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import name_setting, setting_title, values_as_run
-from ddjax.reports.measures import report_measures
-from ddjax.reports.notes import describe_end, describe_hidden_causes
+from ddjax.reports.notes import describe_end, describe_hidden_causes, describe_samples
 from ddjax.reports.quantities import describe_column, name_column
 from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
@@ -237,6 +236,7 @@ def compare_runs(
         pd.MultiIndex.from_tuples(headings) if len(headings[0]) > 1 else [column for (column,) in headings],
     )
     conditions = describe_hidden_causes(sweep, runs, [*row_names, *column_names])
+    marks += describe_samples(sweep, runs)
     caption = _write_caption(sweep, numbers, f"{quantity} {measured.when}".strip(), spread)
     return Comparison(numbers, table, " ".join([caption, *marks, *conditions]))
 
@@ -287,7 +287,7 @@ def _measure_runs(sweep: ResultTable, metric: str, target: float | None) -> _Met
         raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
     if metric in costs:
         return _measure_cost(sweep, *costs[metric], target or _find_highest_target(sweep))
-    measures = report_measures(sweep.metric, sweep.measured, sweep.own_scores)
+    measures = sweep.measures
     metric = f"{metric}_mean" if metric in sweep.own_scores else metric
     column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
     available = [name for name in sweep.evaluations if name != "cell" and sweep.evaluations[name].notna().any()]

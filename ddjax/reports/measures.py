@@ -4,10 +4,12 @@ from collections.abc import Iterable
 
 from ddjax.learning import TASKS
 from ddjax.settings.measurements import MEASUREMENTS, Measure
-from ddjax.simulation.summaries import ADDITIONAL_METRICS, AXES
+from ddjax.simulation.summaries import ADDITIONAL_METRICS, AXES, name_worst
 
 
-def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] = ()) -> dict[str, Measure]:
+def report_measures(
+    metric: str, measured: str = "", own_scores: Iterable[str] = (), is_sampled: bool = False
+) -> dict[str, Measure]:
     """Return name → `Measure` for the quantities that a report shows, in the order in which it shows them.
 
     A quantity is not plotted if the results lack its column, as in sweeps from earlier versions of ddjax.
@@ -16,8 +18,10 @@ def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] =
       metric: metric by which devices were tested, `accuracy` or `mse`.
       measured: label that names the data split and the metric, such as `test accuracy`.
       own_scores: names of the scores by a user's loss and metrics.
+      is_sampled: whether some evaluations have scored only a sample of the devices.
     """
     name, scale = AXES[metric]
+    worst = f"{name_worst(is_sampled)} device"
     measures = {
         metric: Measure(
             f"{metric}_mean",
@@ -27,9 +31,9 @@ def report_measures(metric: str, measured: str = "", own_scores: Iterable[str] =
         ),
         "worst_device": Measure(
             f"{metric}_{TASKS[metric].worst}",
-            "worst device",
-            f"worst device's {name}",
-            f"{measured[:1].upper()}{measured[1:]} of the worst device, after the last round.",
+            worst,
+            f"{worst}'s {name}",
+            f"{measured[:1].upper()}{measured[1:]} of the {worst}, after the last round.",
         ),
         "average_model": Measure(
             f"{metric}_average_model",

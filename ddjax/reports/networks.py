@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.figures.figure_style import Figure, cm, default_style, escape_mathtext, ticker
@@ -32,7 +33,7 @@ from ddjax.networks import build_topology
 from ddjax.reports.curves import Curves
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.settings.titles import legend_title
-from ddjax.simulation.summaries import format_score, is_percentage
+from ddjax.simulation.summaries import format_score, is_percentage, name_worst
 
 _CURVES, _SIDE = 24, 1.48  # largest number of panels, and the side of a panel in inches
 
@@ -78,7 +79,8 @@ def draw_graphs(sweep: ResultTable, curves: Curves) -> tuple[Panel, Drawing] | N
                 f"{100 * score:.1f} %" if is_percent else format_score(sweep.metric, score)
                 for score in (np.nanmean(values), extreme)
             )
-            axis.set_title(f"{escape_mathtext(text)}\nmean {mean}, worst {worst_score}", fontsize=7)
+            label = name_worst(pd.notna(row.get(f"{sweep.metric}_sampling_error")))
+            axis.set_title(f"{escape_mathtext(text)}\nmean {mean}, {label} {worst_score}", fontsize=7)
             axis.set_gid(f"curve-{row['curve']}")
             if len(values) > DRAWN_DEVICES:
                 draw_squares(axis, values, model_names, norm, colormap)

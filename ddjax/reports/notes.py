@@ -18,7 +18,7 @@ from ddjax.settings.conditions import ABSENT, BINDING, PRIVACY, TRAINING, escape
 from ddjax.settings.distillation_weight import describe_weight_rule
 from ddjax.settings.record import DEFAULTS
 from ddjax.settings.titles import legend_title
-from ddjax.simulation.summaries import find_direction
+from ddjax.simulation.summaries import AXES, find_direction
 from ddjax.text.phrases import format_count, join_with_and
 
 _NOTABLE_SKEW = 0.05  # difference in the share of a device's largest class
@@ -288,6 +288,24 @@ def describe_shrinking_data(results: ResultTable, curves: Curves) -> list[str]:
     return [
         f"With more devices, each has fewer examples: {most:,} with {few:,g} devices, {least:,} with {many:,g}. The "
         "curves show both effects."
+    ]
+
+
+def describe_samples(results: ResultTable, runs: pd.DataFrame) -> list[str]:
+    """Say that some of the `runs` have scored only a sample of their devices, and give the largest sampling error."""
+    sampled = results.sampled[results.sampled["cell"].isin(runs.index)]
+    if sampled.empty:
+        return []
+    last_rounds = results.evaluations.groupby("cell")["round"].max()
+    final = sampled[sampled["round"] == sampled["cell"].map(last_rounds)]
+    when = "Before the last round, scores" if final.empty else "Scores"
+    shown = sampled if final.empty else final
+    sizes = " or ".join(f"{size:,.0f}" for size in sorted(shown["evaluated_devices"].unique()))
+    error = shown[f"{results.metric}_sampling_error"].max()
+    amount = f"{100 * error:.2g} points" if results.metric == "accuracy" else f"{error:.2g}"
+    return [
+        f"{when} of runs with more devices are those of a random sample of {sizes}; the standard error of a run's mean "
+        f"{AXES[results.metric][0]} is at most {amount}."
     ]
 
 

@@ -13,8 +13,7 @@ from ddjax.figures.panels import Panel, average_seeds, describe_spread
 from ddjax.learning import TASKS
 from ddjax.reports.curves import Curves
 from ddjax.reports.labels import describe_tick
-from ddjax.reports.measures import report_measures
-from ddjax.reports.notes import describe_changes_along, describe_end
+from ddjax.reports.notes import describe_changes_along, describe_end, describe_samples
 from ddjax.reports.quantities import HOST_TIME, describe_column
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.targets import trace_traffic_to_target
@@ -126,15 +125,18 @@ def _slice_runs(results: ResultTable, curves: Curves) -> list[_Slice]:
         values = [*filter(None, texts.unique())]
         if has_blank_value(results.cells, x)[members.index].any():
             values.append("none")
-        notes = describe_work_of_curves(results, curves, members)
+        notes = describe_work_of_curves(results, curves, members) + describe_samples(results, members)
         slices.append(_Slice(members, f"-{x}={tick:g}", describe_tick(runs, x, tick), {x: values}, notes))
-    return slices or [_Slice(runs, "", "", {}, describe_work_of_curves(results, curves, runs))]
+    return slices or [
+        _Slice(runs, "", "", {}, describe_work_of_curves(results, curves, runs) + describe_samples(results, runs))
+    ]
 
 
 def _trace_final_measures(results: ResultTable, curves: Curves, request: ReportOptions) -> Iterator[Panel]:
     x = describe_setting_axis(curves)
     notes = describe_work_of_curves(results, curves, curves.cells) + describe_changes_along(results, curves)
-    for name in report_measures(results.metric, own_scores=results.own_scores):
+    notes += describe_samples(results, curves.cells)
+    for name in results.measures:
         if curves.cells[name].isna().all():
             continue
         panel = trace_final_values(results, curves, curves.cells, x, describe_column(results, name), request.spread)
@@ -192,7 +194,7 @@ def _trace_devices(results: ResultTable, curves: Curves, part: _Slice, request: 
 def _format_plot_call(
     results: ResultTable, curves: Curves, request: ReportOptions, x: str, y: str, where: Mapping[str, list[str]]
 ) -> str:
-    measure = report_measures(results.metric, own_scores=results.own_scores)[y]
+    measure = results.measures[y]
     keywords: dict[str, Any] = {"x": FLAG_NAMES.get(x, x), "y": measure.column or HOST_TIME}
     if curves.hue != "algorithm":
         keywords["hue"] = FLAG_NAMES.get(curves.hue, curves.hue)

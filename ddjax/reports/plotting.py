@@ -17,6 +17,7 @@ from ddjax.reports.notes import (
     describe_hidden_causes,
     describe_redrawn_data,
     describe_run_warnings,
+    describe_samples,
     describe_shrinking_data,
 )
 from ddjax.reports.palettes import apply_palette
@@ -116,6 +117,7 @@ def plot_results(
     notes += describe_hidden_causes(results, curves.cells, [*curves.stated])
     notes += describe_redrawn_data(results) + describe_shrinking_data(results, curves)
     notes += ["Hyperparameters were selected on validation data."] if results.picked else []
+    notes += describe_samples(results, curves.cells)
     notes += describe_run_warnings(results, curves, for_caption=True)
     panels = [panel._replace(caption=" ".join([panel.caption, *notes])) for panel in panels]
     panels = apply_labels(panels, curves, ((x_name, x), (y_name, y)), col, {} if labels is None else labels)

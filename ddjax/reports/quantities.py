@@ -4,7 +4,6 @@ from typing import NamedTuple
 
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.panels import TRAFFIC
-from ddjax.reports.measures import report_measures
 from ddjax.reports.read import ResultTable
 from ddjax.reports.variables import split_model_column
 from ddjax.simulation.summaries import ADDITIONAL_METRICS, is_percentage
@@ -54,7 +53,7 @@ def describe_column(results: ResultTable, column: str) -> Quantity:
         )
     if label := simulated_cost_labels(results.evaluations).get(column):
         return Quantity(column, label, True, phrase=f"the simulated {label}")
-    measures = report_measures(results.metric, results.measured, results.own_scores)
+    measures = results.measures
     measure = measures.get(column) or next((entry for entry in measures.values() if entry.column == column), None)
     name = measure.column if measure else split_model_column(results, column)[0]
     is_percent = is_percentage(name) and not (results.evaluations[column] > 1).any()

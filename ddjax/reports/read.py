@@ -20,6 +20,7 @@ from ddjax.reports.sources import Source, leave_out_interrupted, read_source
 from ddjax.settings.conditions import PRIVACY, is_in_force
 from ddjax.settings.equal_work import check_equal_work
 from ddjax.settings.grids import FORMULAS, LABEL, parse_formulas
+from ddjax.settings.measurements import Measure
 from ddjax.settings.titles import algorithm_title
 from ddjax.simulation.divergence import FACTOR
 from ddjax.simulation.summaries import find_main_metrics, find_own_scores, metric_label
@@ -91,6 +92,17 @@ class ResultTable(NamedTuple):
     def own_scores(self) -> dict[str, bool]:
         """Name → whether higher is better, for the scores by a user's loss and metrics."""
         return find_own_scores(self.evaluations.columns, self.metric)
+
+    @property
+    def sampled(self) -> pd.DataFrame:
+        """The evaluations that have scored only a sample of the devices."""
+        errors = self.evaluations.get(f"{self.metric}_sampling_error")
+        return self.evaluations[:0] if errors is None else self.evaluations[errors.notna()]
+
+    @property
+    def measures(self) -> dict[str, Measure]:
+        """Name → `Measure` for the quantities that a report shows."""
+        return report_measures(self.metric, self.measured, self.own_scores, not self.sampled.empty)
 
     @property
     def measured(self) -> str:

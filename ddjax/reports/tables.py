@@ -14,7 +14,6 @@ from ddjax.registry import partition_spec
 from ddjax.reports.curves import Curves
 from ddjax.reports.decided import show_decided
 from ddjax.reports.labels import describe_absence, name_setting, setting_title
-from ddjax.reports.measures import report_measures
 from ddjax.reports.quantities import describe_column
 from ddjax.reports.read import ResultTable
 from ddjax.reports.targets import find_relapses
@@ -129,9 +128,7 @@ def build_tables(
 
 
 def _results_table(sweep: ResultTable, curves: Curves, summary: pd.DataFrame, goals: list[float], spread: str) -> Table:
-    headings = {
-        name: measure.heading for name, measure in report_measures(sweep.metric, own_scores=sweep.own_scores).items()
-    }
+    headings = {name: measure.heading for name, measure in sweep.measures.items()}
     time = headings.pop("time")
     headings = {name: heading for name, heading in headings.items() if summary[name].notna().any()}
     bytes_to = {f"to {goal:g}": f"MB to {goal:g}" for goal in goals}

@@ -204,7 +204,9 @@ class Settings:
         "",
         "How training examples are divided among the devices. For non-IID data, dirichlet draws a class distribution "
         "for each device, class_shares is the Dirichlet split of PFLlib, NIID-Bench and Flower, and pathological "
-        "gives each device K classes. Default: dirichlet for classification, iid for regression.",
+        "gives each device K classes. With overlapping_dirichlet and overlapping_iid, devices draw "
+        "--examples_per_device examples with replacement, so any number of devices can be filled. Default: "
+        "dirichlet for classification, iid for regression.",
         role=Role.DATA,
         registry=PARTITIONS,
         is_main=True,
@@ -331,6 +333,23 @@ class Settings:
         unit="examples",
         minimum=0,
         zero_means="all",
+        takes_sparse=True,
+    )
+    eval_devices: int = _data(
+        0,
+        "Number of devices that each evaluation scores, as a random sample that the seed fixes; 0 means all. Tables "
+        "then give the standard error of the sample's mean.",
+        role=Role.EVALUATION,
+        unit="devices",
+        minimum=0,
+        zero_means="all",
+        takes_sparse=True,
+    )
+    eval_all_at_end: bool = _data(
+        False,
+        "Whether the evaluation after the last round scores all devices, instead of the sample of --eval_devices.",
+        role=Role.EVALUATION,
+        needs_any=("eval_devices",),
         takes_sparse=True,
     )
 

@@ -54,7 +54,8 @@ def evaluate_models(
     """
     models = find_models(partial(algorithm.predict, state)) or ()
     scored = algorithm.extras.get("scored")
-    has_one_model = len(models) == 1 and models[0].is_shared and scored is None and problem.private_test is None
+    are_alike = scored is None and problem.private_test is None and "device_sample" not in algorithm.extras
+    has_one_model = len(models) == 1 and models[0].is_shared and are_alike
     if has_one_model:
         single = models[0]._replace(group=models[0].group._replace(size=1))
         algorithm = algorithm._replace(predict=lambda state, x: predict_groups([single], x))
@@ -66,6 +67,12 @@ def evaluate_models(
     if sharding.spans_shards():
         return measures, None
     return measures, init_divergence_monitor(algorithm, state, problem, inputs.rows)
+
+
+def evaluate_without_sample(algorithm: Algorithm, state: Any, problem: Problem, weights: Any) -> Measures:
+    """Evaluate all devices, even if the algorithm asks for a sample of them."""
+    extras = {name: value for name, value in algorithm.extras.items() if name != "device_sample"}
+    return evaluate_algorithm(algorithm._replace(extras=extras), state, problem, weights)
 
 
 def _are_trained_models(models: Sequence[GroupModels], algorithm: Algorithm, state: Any) -> bool:

@@ -15,6 +15,7 @@ from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.learning.own_loss import TEST_MINIBATCH, UNDEFINED, divide_test_set
 from ddjax.learning.tasks import OWN_TASK
 from ddjax.simulation.blocks import DeviceBlocks, Predict, divide_devices, map_in_blocks
+from ddjax.simulation.device_sample import DeviceSample
 from ddjax.simulation.scoring import Scorer, find_scorer
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Problem, working_dtype
@@ -52,6 +53,8 @@ class Measures(NamedTuple):
       own_scores: name → `[N]` scores by a user's loss and metrics, other than `score`; NaN for a Byzantine device. The
         names of scores on local test sets and on `Problem.extra_test` end with `_private` and `_extra`.
       undefined: name → `[]` fraction of the values of a user's metric that are NaN, and that its scores leave out.
+      sampled: `[N]` bool, the devices that were scored if they are a sample, and `None` otherwise. The scores of all
+        other devices are NaN.
     """
 
     score: jax.Array
@@ -66,6 +69,7 @@ class Measures(NamedTuple):
     attack_success: jax.Array | None = None
     own_scores: dict[str, jax.Array] = {}  # noqa: RUF012 (never written to)
     undefined: dict[str, Any] = {}  # noqa: RUF012
+    sampled: jax.Array | None = None
 
 
 def evaluate_algorithm(
@@ -79,7 +83,8 @@ def evaluate_algorithm(
         scorer = find_scorer(algorithm, problem)
         sample = algorithm.extras.get("disagreement_sample", 0)
         mean_model = average and average(state)
-        return evaluate_devices(predict, problem, mean_model, scored, weights, scorer, sample, has_one_model)
+        devices = algorithm.extras.get("device_sample")
+        return evaluate_devices(predict, problem, mean_model, scored, weights, scorer, sample, has_one_model, devices)
 
 
 @jax.named_scope("evaluation")
@@ -92,6 +97,7 @@ def evaluate_devices(
     scorer: Scorer | None = None,
     sample: int = 0,
     has_one_model: bool = False,
+    device_sample: DeviceSample | None = None,
 ) -> Measures:
     """Evaluate the devices' predictions on the test set and the reference set, in blocks of devices and examples.
 
@@ -104,28 +110,55 @@ def evaluate_devices(
       scorer: how predictions are scored; by default, with the metric of the problem's task.
       sample: number of evenly spaced reference examples on which the disagreement is measured; 0 for all.
       has_one_model: whether `predict` returns only one row, which stands for all devices; so do the results then.
+      device_sample: the devices to score; `None` for all.
     """
     scorer = scorer or Scorer(infer_task(problem.y))
     devices = problem.private_counts.shape[0]
-    models = 1 if has_one_model else devices
-    blocks = divide_devices(predict, models, problem.x_test, num_outputs=scorer.num_outputs, may_be_equal=True)
-    if has_one_model:
-        blocks = blocks.stand_for(devices)
+    divide = partial(divide_devices, x=problem.x_test, num_outputs=scorer.num_outputs, may_be_equal=True)
+    blocks = divide(predict, 1).stand_for(devices) if has_one_model else divide(predict, devices)
     references = problem.reference.shape[0]
     if is_sampled := 0 < sample < references:
         problem = problem._replace(reference=problem.reference[np.arange(sample) * references // sample])
-    measures = _evaluate_on_test_and_reference(scorer, blocks, problem, scored, weights, is_sampled)
+    if device_sample:
+        chosen, predict_chosen = device_sample.select(predict, devices, scored)
+        tested = divide(predict_chosen, device_sample.size)
+        mask = None if scored is None else scored[chosen]
+        measures = _evaluate_on_common_sets(scorer, tested, problem, mask, weights, is_sampled)
+        scored = jnp.zeros(devices, bool).at[chosen].set(True if mask is None else mask)
+        measures = jax.tree.map(partial(_expand_sample, chosen, devices), measures)._replace(sampled=scored)
+    else:
+        measures = _evaluate_on_common_sets(scorer, blocks, problem, scored, weights, is_sampled)
     if average:
         measures = measures._replace(average_score=_score_average_model(scorer, average, problem))
+    if problem.private_test is not None:
+        measures = _add_local_scores(measures, scorer, blocks, problem.private_test, scored)
+    own_scores = {name: mask_unscored(score, scored) for name, score in measures.own_scores.items()}
+    return _leave_out_undefined(measures._replace(own_scores=own_scores), scorer.task.metric)
+
+
+def _evaluate_on_common_sets(
+    scorer: Scorer,
+    blocks: DeviceBlocks,
+    problem: Problem,
+    scored: jax.Array | None,
+    weights: jax.Array | None,
+    is_sampled: bool,
+) -> Measures:
+    """Evaluate the devices of `blocks` on the examples that are the same for all of them."""
+    measures = _evaluate_on_test_and_reference(scorer, blocks, problem, scored, weights, is_sampled)
     if problem.extra_test:
         measures = _add_extra_scores(measures, scorer, blocks, problem.extra_test, scored)
     if problem.triggered_test:
         success = blocks.average(lambda predict, x, y: scorer.task.measure(predict(x), y), *problem.triggered_test)
         measures = measures._replace(attack_success=mask_unscored(success, scored))
-    if problem.private_test is not None:
-        measures = _add_local_scores(measures, scorer, blocks, problem.private_test, scored)
-    own_scores = {name: mask_unscored(score, scored) for name, score in measures.own_scores.items()}
-    return _leave_out_undefined(measures._replace(own_scores=own_scores), scorer.task.metric)
+    return measures
+
+
+def _expand_sample(chosen: jax.Array, devices: int, values: jax.Array) -> jax.Array:
+    """Give results `[M]` of the `chosen` devices a row for each device; the others count as finite, without a score."""
+    if not values.ndim:
+        return values
+    return jnp.full(devices, True if values.dtype == bool else jnp.nan, values.dtype).at[chosen].set(values)
 
 
 def _score_average_model(scorer: Scorer, average: Predict, problem: Problem) -> jax.Array:

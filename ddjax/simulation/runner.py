@@ -15,8 +15,16 @@ from ddjax.errors import InputError
 from ddjax.learning import infer_task
 from ddjax.simulation import accounting
 from ddjax.simulation.accounting import Bytes
+from ddjax.simulation.device_sample import estimate_sampling_error
+from ddjax.simulation.evaluation import evaluate_without_sample
 from ddjax.simulation.metrics import Measures, additional_scores
-from ddjax.simulation.simulation import Simulation, complete_measures, launch_evaluation, precompile
+from ddjax.simulation.simulation import (
+    Simulation,
+    complete_measures,
+    get_evaluation_inputs,
+    launch_evaluation,
+    precompile,
+)
 from ddjax.simulation.timing import add_activity
 from ddjax.simulation.totals import Snapshot, Totals
 from ddjax.types import Algorithm, Problem, Traffic
@@ -59,6 +67,8 @@ class Evaluation(NamedTuple):
       attack_success_rate: fraction of the triggered test examples that the honest devices assign to the attacker's
         target class; `None` without a backdoor attack.
       undefined: name → fraction of the values that are NaN, for each of a user's metrics that has such values.
+      sampling_error: standard error of the mean `score` if only a sample of the devices has scores, and otherwise
+        `None`. The ensemble and the disagreement are then those of the sample, too.
     """
 
     round: int
@@ -80,6 +90,7 @@ class Evaluation(NamedTuple):
     activity: Mapping[str, Any] = {}
     attack_success_rate: float | None = None
     undefined: Mapping[str, float] = {}
+    sampling_error: float | None = None
 
 
 class Progress(NamedTuple):
@@ -233,6 +244,14 @@ def evaluate_snapshot(simulation: Simulation, snapshot: Snapshot, last: Evaluati
     return last if round == last.round else close_interval(simulation, snapshot, round, last)[1]
 
 
+def evaluate_all_devices(simulation: Simulation, state: Any, last: Evaluation) -> Evaluation:
+    """Replace the scores of a sample of devices in `last`, the evaluation of `state`, by those of all devices."""
+    with waiting_for("evaluating all devices"):
+        results = simulation.apply(evaluate_without_sample, state, get_evaluation_inputs(simulation).weights)
+        measures, _ = complete_measures(simulation, (jax.device_get(results), None), lambda: state)
+    return last._replace(**_collect_scores(simulation, measures))
+
+
 def _synchronize_stop(until: int, ended: bool, mesh: jax.sharding.Mesh) -> tuple[int, bool]:
     """Make all processes agree on the round `until` at which to pause next, and on whether the run was interrupted.
 
@@ -285,25 +304,38 @@ def summarize_interval(
         messages = jax.tree.map(np.add, messages, accounting.as_counts(totals.info.messages, totals.carried))
         steps = int(np.asarray(totals.info.steps, np.int64).sum())
     evaluation = Evaluation(
-        round,
-        infer_task(simulation.problem.y).metric,
-        np.asarray(measures.score, np.float64),
-        float(measures.ensemble_score),
-        float(measures.disagreement),
-        _mean_per_step(steps, info and info.loss),
-        _mean_per_step(steps, info and info.distillation_loss),
-        steps + (last.steps if last else 0),
-        accounting.count_bytes(messages, simulation.message_bytes, simulation.problem.network),
-        seconds,
-        private_score=None if measures.private_score is None else np.asarray(measures.private_score, np.float64),
-        average_score=None if measures.average_score is None else float(measures.average_score),
-        further_scores=additional_scores(measures, simulation.problem),
-        attack_success_rate=None if measures.attack_success is None else float(np.nanmean(measures.attack_success)),
-        undefined={name: float(fraction) for name, fraction in measures.undefined.items() if float(fraction) > 0},
+        round=round,
+        metric=infer_task(simulation.problem.y).metric,
+        loss=_mean_per_step(steps, info and info.loss),
+        distillation_loss=_mean_per_step(steps, info and info.distillation_loss),
+        steps=steps + (last.steps if last else 0),
+        bytes=accounting.count_bytes(messages, simulation.message_bytes, simulation.problem.network),
+        seconds_train=seconds,
+        **_collect_scores(simulation, measures),
     )
     if evaluation.metric in evaluation.undefined and np.isnan(evaluation.score).all():
         raise InputError(f"your metric {evaluation.metric} is the main score, but it is NaN for every device")
     return messages, add_simulated_time(simulation, get_state, evaluation, last, totals)
+
+
+def _collect_scores(simulation: Simulation, measures: Measures) -> dict[str, Any]:
+    """Return the attributes of an `Evaluation` that follow from the models alone."""
+    score = np.asarray(measures.score, np.float64)
+    error = None
+    if measures.sampled is not None:
+        scored = simulation.algorithm.extras.get("scored")
+        error = estimate_sampling_error(score[~np.isnan(score)], len(score) if scored is None else int(scored.sum()))
+    return {
+        "score": score,
+        "ensemble_score": float(measures.ensemble_score),
+        "disagreement": float(measures.disagreement),
+        "private_score": None if measures.private_score is None else np.asarray(measures.private_score, np.float64),
+        "average_score": None if measures.average_score is None else float(measures.average_score),
+        "further_scores": additional_scores(measures, simulation.problem),
+        "attack_success_rate": None if measures.attack_success is None else float(np.nanmean(measures.attack_success)),
+        "undefined": {name: float(fraction) for name, fraction in measures.undefined.items() if float(fraction) > 0},
+        "sampling_error": error,
+    }
 
 
 def add_simulated_time(

@@ -31,16 +31,15 @@ def add_set_scores(measures: Measures, simulation: Any, get_state: Callable[[], 
       InputError: a NumPy metric fails, or the algorithm hides its models.
     """
     scorer = find_scorer(simulation.algorithm, simulation.problem)
-    scored = simulation.algorithm.extras.get("scored")
+    scored = simulation.algorithm.extras.get("scored") if measures.sampled is None else measures.sampled
+    is_scored = np.ones(len(measures.score), bool) if scored is None else np.asarray(scored)
     for ending, main in MAIN_SCORES.items():
         functions = dict(scorer.joint)
         if ending != "_private":  # the compiled evaluation has computed the loss
             functions.pop(OWN_TASK.metric, None)
         if not functions or getattr(measures, main) is None:
             continue
-        rows = np.array([*_score_devices(simulation, get_state(), ending, functions)])
-        is_scored = np.ones(len(rows), bool) if scored is None else np.asarray(scored)
-        rows[~is_scored] = np.nan
+        rows = np.array([*_score_devices(simulation, get_state(), ending, functions, is_scored)])
         for name, scores in zip(functions, rows.T, strict=True):
             undefined = {name + ending: np.isnan(scores[is_scored]).mean()}
             changes: Any = {main: scores}
@@ -50,15 +49,17 @@ def add_set_scores(measures: Measures, simulation: Any, get_state: Callable[[], 
     return measures
 
 
-def _score_devices(simulation: Any, state: Any, ending: str, functions: Mapping[str, Score]) -> Iterator[list[float]]:
-    """Yield the scores of each device on one kind of test set."""
+def _score_devices(
+    simulation: Any, state: Any, ending: str, functions: Mapping[str, Score], is_scored: np.ndarray
+) -> Iterator[list[float]]:
+    """Yield the scores of each device on one kind of test set; NaN for those outside the mask `is_scored`."""
     _, y, *holders = _select_test_set(simulation.problem, ending)
     y = sharding.to_host(y)
     groups = simulation.apply(_count_models, state)
     devices = sum(int(size) for size, _ in groups)
     held = _list_held_rows(sharding.to_host(holders[0]), devices) if holders else [np.arange(len(y))] * devices
     longest = max(map(len, held))
-    remaining = iter(held)
+    remaining = zip(held, is_scored, strict=True)
 
     def score_model(group: int, member: int, rows: np.ndarray) -> list[float]:
         if not len(rows):
@@ -81,11 +82,12 @@ def _score_devices(simulation: Any, state: Any, ending: str, functions: Mapping[
         return [*map(average, functions)]
 
     for group, (size, is_shared) in enumerate(groups):
+        scores = None
         for member in range(size):
-            rows = next(remaining)
-            if member == 0 or holders or not is_shared:
+            rows, is_needed = next(remaining)
+            if is_needed and (scores is None or holders or not is_shared):
                 scores = score_model(group, member, rows)
-            yield scores
+            yield scores if is_needed and scores else [math.nan] * len(functions)
 
 
 def _apply_function(name: str, score: Score, outputs: PyTree, y: np.ndarray, may_fail: bool) -> float:

@@ -25,10 +25,10 @@ _ACCURACIES = rf"(balanced_|ensemble_)?accuracy{_STATISTIC}"
 # Patterns of the columns that ddjax measures → 1 if higher values are better, −1 if lower ones are, or else 0.
 _DIRECTIONS = {
     rf"{_ACCURACIES}|({'|'.join(ADDITIONAL_METRICS)}){_STATISTIC}": 1,
-    rf"(ensemble_)?(mse|test_loss|perplexity|staleness){_STATISTIC}|({'|'.join(TASKS)})_std": -1,
+    rf"(ensemble_)?(mse|test_loss|perplexity|staleness){_STATISTIC}|({'|'.join(TASKS)})_(std|sampling_error)": -1,
     r"(distillation_)?loss|disagreement|attack_success_rate|audit_(advantage|auc|epsilon)(_low|_high)?": -1,
     r"bytes_(sent|received|link)_(total|per_device|max|server)|bytes_reference|megabytes|device_steps": -1,
-    "spectral_gap|examples_per_step": 0,
+    "spectral_gap|examples_per_step|evaluated_devices": 0,
 }
 
 
@@ -44,7 +44,7 @@ def format_score(metric: str, score: float) -> str:
 
 def is_percentage(column: str) -> bool:
     """Return whether the tables and figures of reports show a column of the results in percent."""
-    return bool(re.fullmatch(f"{_ACCURACIES}|accuracy_std|attack_success_rate", column))
+    return bool(re.fullmatch(f"{_ACCURACIES}|accuracy_(std|sampling_error)|attack_success_rate", column))
 
 
 def find_direction(column: str) -> int | None:
@@ -57,7 +57,13 @@ def summarize_evaluation(evaluation: Evaluation) -> str:
     metric = evaluation.metric
     score = drop_nan(evaluation.score)
     worst = getattr(score, TASKS[metric].worst)()
-    return f"{metric} {format_score(metric, score.mean())}, worst {format_score(metric, worst)}"
+    label = name_worst(evaluation.sampling_error is not None)
+    return f"{metric} {format_score(metric, score.mean())}, {label} {format_score(metric, worst)}"
+
+
+def name_worst(is_sampled: bool) -> str:
+    """Return the label of the worst score, which may be the worst of only a sample of the devices."""
+    return "sample's worst" if is_sampled else "worst"
 
 
 def find_main_metrics(columns: Collection[str]) -> list[str]:

@@ -468,17 +468,17 @@ def _upload_empty_file(remote: Remote, name: str, scratch: Path) -> None:
 
 
 @contextlib.contextmanager
-def open_mirror(location: Any, warn: Callable[[str], None]) -> Iterator[Mirror]:
+def open_mirror(location: Any, warn: Callable[[str], None], writes: bool = True) -> Iterator[Mirror]:
     """Yield the `Mirror` of a folder; afterwards, wait for its uploads, and delete the copy if they succeed.
 
     After a signal, an upload that fails causes only a warning, so that the process ends with the signal's exit code.
 
     Raises:
-      InputError: the URL cannot be written, which is tried at the start.
+      InputError: the URL cannot be written, which is tried at the start if the caller `writes`.
     """
     mirror = Mirror(location, warn)
     try:
-        if mirror.url:
+        if mirror.url and writes:
             mirror.check_writable()
         yield mirror
         if len(mirror.queue):  # a signal during this wait must still leave time for the uploads

@@ -112,17 +112,15 @@ class Selection(NamedTuple):
         return text
 
 
-def select_models(experiment: Experiment, score: np.ndarray | None = None, final_state: Any = None) -> Selection:
+def select_models(experiment: Experiment, final_state: Any = None) -> Selection:
     """Select the devices whose models are saved: all of them, or every k-th device.
 
     If all models together exceed `--model_megabytes`, every k-th device is selected. If even a single model exceeds
-    this limit, no device is selected.
+    this limit, no device is selected. A Byzantine device is never selected.
 
     Args:
       experiment: the experiment.
-      score: `[N]` each device's test metric at the last evaluation. NaN marks a Byzantine device, whose model is not
-        saved.
-      final_state: state of the algorithm at that evaluation, with which `are_scored` is determined.
+      final_state: state of the algorithm at the last evaluation, with which `are_scored` is determined.
     """
     limit, state = experiment.record.model_megabytes, experiment.simulation.shapes.state
     state = jax.eval_shape(functools.partial(_view_predicting_models, experiment.algorithm), state)
@@ -132,8 +130,9 @@ def select_models(experiment: Experiment, score: np.ndarray | None = None, final
         [stacked_bytes(params) / 1e6 for params in stacked], [_count_models(params) for params in stacked]
     )
     devices = np.arange(len(sizes))
-    if score is not None and hasattr(state, "devices"):
-        devices = devices[~np.isnan(score)]
+    is_honest = experiment.algorithm.extras.get("scored")
+    if is_honest is not None and hasattr(state, "devices"):
+        devices = devices[np.asarray(is_honest)]
     total = float(sizes[devices].sum())
     shared = (
         sum(array.nbytes for _, frozen in experiment.customization.frozen for array in frozen.arrays.values()) / 1e6

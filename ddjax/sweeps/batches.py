@@ -131,7 +131,7 @@ def divide_into_batches(
     """
     if estimate.is_spread:
         return [RunBatch([run]) for run in runs]
-    groups = _group_by_roles(runs, {*Role} - {Role.HYPERPARAMETER})
+    groups = _group_by_data(runs)
     # Runs that differ only in hyperparameters share their data, so that each needs only the memory of its round.
     bytes_each = estimate.memory if len(groups) > 1 else estimate.round_memory
     if requested or not estimate.plan.hardware.batch_bytes:  # runs on different data would not stay in a cache
@@ -162,6 +162,15 @@ def _choose_width(runs: Sequence[SweepRun], estimate: Estimate, total: int, is_s
         return width
     leaves_work_for_others = max(1, _MOST_ROUNDS // max(rounds, 1), total // _FEWEST_BATCHES)
     return min(width, leaves_work_for_others)
+
+
+def count_datasets(runs: Sequence[SweepRun]) -> int:
+    """Count the copies of the data that runs hold; those that differ only in hyperparameters share one."""
+    return len(_group_by_data(runs))
+
+
+def _group_by_data(runs: Sequence[SweepRun]) -> list[list[SweepRun]]:
+    return _group_by_roles(runs, {*Role} - {Role.HYPERPARAMETER})
 
 
 def _group_by_roles(runs: Sequence[SweepRun], roles: set[Role]) -> list[list[SweepRun]]:

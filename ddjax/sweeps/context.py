@@ -68,7 +68,7 @@ def open_sweep(
     shard = find_shard(settings.shard, threads, reporter.warn)
     if shard.total == 1 and jax.distributed.is_initialized() and jax.process_count() > 1:
         reporter.warn(f"each of the {jax.process_count()} processes executes all runs; --shard=auto divides them")
-    with open_mirror(request.values["output_dir"], reporter.warn) as mirror:
+    with open_mirror(request.values["output_dir"], reporter.warn, writes=not settings.dry_run) as mirror:
         copies = []
         if mirror.url:
             request = _replace_value(request, "output_dir", mirror.local)
@@ -80,7 +80,7 @@ def open_sweep(
         try:
             yield request, Context(reporter, shard, mirror, **attributes)
         finally:
-            for path in copies:
+            for path in [] if settings.dry_run else copies:
                 upload_tables(mirror, path)
 
 

@@ -86,7 +86,8 @@ def _selection_folders(settings: SweepSettings, cells: Sequence[SweepRun]) -> tu
     return path, path.with_name(f"{path.name}-trials")
 
 
-def _find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Path:
+def find_first_folder(settings: SweepSettings, cells: Sequence[SweepRun]) -> Path:
+    """Return the folder of the runs with which a sweep begins, which are the trials if it has `--select`."""
     if settings.select:
         return _selection_folders(settings, cells)[1]
     return resolve_sweep_folder(settings.output_dir, cells)
@@ -145,7 +146,7 @@ class _Planner:
     """
 
     def __init__(self, settings: SweepSettings):
-        folders = [_find_first_folder(settings, [])] if settings.output_dir else sorted(Path("runs").glob("sweep-*"))
+        folders = [find_first_folder(settings, [])] if settings.output_dir else sorted(Path("runs").glob("sweep-*"))
         self.plans = {folder: read_plan(folder) for folder in folders}
         self._last: tuple[GivenSettings, list[SweepRun], list[str]] | None = None
 
@@ -164,7 +165,7 @@ class _Planner:
         settings = request.take(SweepSettings)
         runs = self._plan(request)[0]
         first_runs = plan_trials(runs, settings) if settings.select else runs
-        if settings.output_dir or _find_first_folder(settings, runs).exists():
+        if settings.output_dir or find_first_folder(settings, runs).exists():
             return settings, first_runs
         for folder, stored in self.plans.items():  # a translation may have changed the names of the runs
             if is_planned_by(stored.content, first_runs):
@@ -174,7 +175,7 @@ class _Planner:
     def continues(self, request: GivenSettings, mirror: Mirror) -> bool:
         """Return whether the folder of a request holds a sweep; raise `InputError` if that has other runs."""
         settings, first_runs = self._locate(request)
-        folder = _find_first_folder(settings, self._plan(request)[0])
+        folder = find_first_folder(settings, self._plan(request)[0])
         stored = self.plans.get(folder) or read_plan(folder)
         if stored.runs and stored.runs.keys() <= {run.name for run in first_runs}:
             return True
@@ -183,7 +184,7 @@ class _Planner:
     def is_stored(self, request: GivenSettings) -> bool:
         """Return whether the folder of a request lists as many configurations as the request has."""
         settings, first_runs = self._locate(request)
-        folder = _find_first_folder(settings, self._plan(request)[0])
+        folder = find_first_folder(settings, self._plan(request)[0])
         stored = (self.plans.get(folder) or read_plan(folder)).runs.values()
         return len({repr(values | {"seed": 0}) for values in stored}) >= len(_keep_first_seeds(first_runs))
 
@@ -214,24 +215,32 @@ def plan_or_continue(
     return command_line, settings, runs, context._replace(plans=planner.plans)
 
 
-def run_sweep(command_line: GivenSettings, context: Context) -> int:
-    """Run the sweep that `open_sweep` has opened; return the exit code: 3 if a run failed or diverged, otherwise 0."""
+def plan_and_check(
+    command_line: GivenSettings, context: Context
+) -> tuple[GivenSettings, SweepSettings, list[SweepRun], Context]:
+    """Return what `plan_or_continue` does, after the checks and the notes that concern the sweep as a whole."""
     reporter = context.reporter
     with waiting_for("planning the runs"):
         command_line, settings, runs, context = plan_or_continue(command_line, context)
-    folder = _find_first_folder(settings, runs)
+    folder = find_first_folder(settings, runs)
     check_comparison(runs, context.plans.get(folder) or read_plan(folder))
     for note in describe_grids(command_line.grids, command_line.present - command_line.inherited):
         reporter.say(note)
     if command_line.values["tensorboard"]:
         check_tensorboard(settings.output_dir)
     _report_notes(runs, command_line, reporter)
+    return command_line, settings, runs, context
+
+
+def run_sweep(command_line: GivenSettings, context: Context) -> int:
+    """Run the sweep that `open_sweep` has opened; return the exit code: 3 if a run failed or diverged, otherwise 0."""
+    command_line, settings, runs, context = plan_and_check(command_line, context)
     column = plan.selection_column(settings, runs)
     if column:
         return select(runs, column, command_line, settings, context).code
     code, store = execute(runs, resolve_sweep_folder(settings.output_dir, runs), command_line, settings, context)
     if not store.count_waiting():
-        reporter.show_results(store.path)
+        context.reporter.show_results(store.path)
     return code
 
 
@@ -332,7 +341,9 @@ def select(
     evaluations = store.read_results()
     results = selection.test_table(choices, seeds, evaluations, column)
     store.write_files({"tested.csv": frame_to_csv(results)})
-    store.write_files(draw_frontier(results, selection.metric_of(column, evaluations.columns)))
+    metric = selection.metric_of(column, evaluations.columns)
+    is_sampled = evaluations.filter([f"{metric}_sampling_error"]).notna().any(axis=None)
+    store.write_files(draw_frontier(results, metric, bool(is_sampled)))
     reporter.say(f"\nselected settings, with their {column} on the validation set:")
     reporter.say(selection.format_full_run_rows(selected))
     reporter.say("\nresults on the test set, as means over the seeds ± half of the 95 % t-interval:")
@@ -395,7 +406,7 @@ def execute(
     mirror = context.mirror
     precision = plan.process_precision(cells)
     began = reporter.began or time.monotonic()
-    store = _open_store(cells, path, context)
+    store = open_store(cells, path, context)
     if store.kept_defaults:
         flags = join_with_and([f"--{name}" for name in store.kept_defaults])
         reporter.say(f"note: the stored runs keep the values of {flags} with which they began")
@@ -412,13 +423,7 @@ def execute(
     with _open_pool(settings.scheduler, process, todo, store, reporter) as pool:
         training = TrainingJob(settings, is_shared=shard.total > 1 or bool(settings.scheduler))
         pool.job = job or training
-        with waiting_for("comparing your code with that of the stored runs"):
-            check_prng_options(read_plan(path).content, pool.call(read_prng_options))  # on which fingerprints depend
-            if todo:
-                store.check_corrections(functools.partial(pool.call, is_read_differently))
-            store.check_code(pool.trace, context.callback_code if todo else ())
-        with waiting_for("comparing the data with those of the stored runs"):
-            _check_stored_data(store, pool, context.mirror.locate(path))
+        check_stored_work(store, pool, context, has_work=bool(todo))
         with waiting_for("loading the data and checking each program"):
             # Shards that divide the sweep must count the same batches, whenever they start.
             programs = group_programs(cells if todo and not is_divided else todo, store, pool, reporter)
@@ -468,7 +473,7 @@ def execute(
     return _conclude(store, failed, context), store
 
 
-def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Store:
+def open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Store:
     """Check the runs against the folder, and warn of corrected errors in its results."""
     with waiting_for("checking the settings and the stored runs"):
         check_runs(cells)
@@ -482,6 +487,17 @@ def _open_store(cells: Sequence[SweepRun], path: Path, context: Context) -> Stor
     for warning in describe_errors(context.mirror.locate(path), [errors]):
         context.reporter.warn(warning)
     return store
+
+
+def check_stored_work(store: Store, pool: Pool, context: Context, has_work: bool) -> None:
+    """Refuse a folder whose runs had other code or data; `has_work` says whether runs are left to execute."""
+    with waiting_for("comparing your code with that of the stored runs"):
+        check_prng_options(read_plan(store.path).content, pool.call(read_prng_options))  # on which fingerprints depend
+        if has_work:
+            store.check_corrections(functools.partial(pool.call, is_read_differently))
+        store.check_code(pool.trace, context.callback_code if has_work else ())
+    with waiting_for("comparing the data with those of the stored runs"):
+        _check_stored_data(store, pool, context.mirror.locate(store.path))
 
 
 def _open_pool(

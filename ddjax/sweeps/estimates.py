@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_memory, runs_on_host
-from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
+from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_memory
+from ddjax.backend.footprint import KERNEL_PRIMITIVE, matmul_flops, operation_count, outline_program, unpadded_bytes
 from ddjax.backend.plan import ExecutionPlan
 from ddjax.backend.unstable import open_program
 from ddjax.changes.traces import trace_users_code
@@ -60,6 +60,11 @@ class Estimate(NamedTuple):
       traces: the fingerprints of the user's code; see `CodeTracer.record`.
       workload: how the nominal time depends on the number of accelerators.
       replicated: bytes of the data that each further accelerator of the run holds too.
+      state_bytes: bytes of the algorithm's state, which a checkpoint holds.
+      dataset_bytes: bytes of the dataset on the host; only a dry run determines them.
+      compiled_share: the fraction of a round's temporary arrays that remains after the compiler has fused operations
+        and reused buffers; `None` unless a dry run has compiled the round.
+      calls_kernels: whether the round calls ddjax's C++ kernels.
     """
 
     operations: float
@@ -85,6 +90,10 @@ class Estimate(NamedTuple):
     traces: Mapping[str, Any] = {}
     workload: Workload = Workload(0.0, 0.0, 1)
     replicated: int = 0
+    state_bytes: int = 0
+    dataset_bytes: int = 0
+    compiled_share: float | None = None
+    calls_kernels: bool = False
 
     @property
     def is_spread(self) -> bool:
@@ -145,6 +154,8 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         traces=trace_users_code(experiment),
         workload=_estimate_workload(experiment, arithmetic + updating, latency),
         replicated=sum(map(unpadded_bytes, jax.tree.leaves((experiment.problem.reference, experiment.problem.x_test)))),
+        state_bytes=state,
+        calls_kernels=any(name == KERNEL_PRIMITIVE for name, *_ in outline_program(program)),
     )
 
 
@@ -155,7 +166,7 @@ def _estimate_workload(experiment: Experiment, divisible: float, latency: float)
     parts = min(meshes.count_training_devices(settings), max(group.size for group in population.groups))
     if settings.debug:
         parts = 1
-    elif runs_on_host(experiment.simulation.mesh):
+    elif not experiment.simulation.plan.hardware.memory:  # the cores of a CPU
         parts = min(parts, meshes.count_useful_cores(settings, experiment.problem, lambda: population))
     return Workload(divisible * settings.sampled_fraction, latency, parts)
 

@@ -14,17 +14,17 @@ from ddjax.learning import TASKS
 from ddjax.settings.conditions import ABSENT, BINDING, escapes_condition
 from ddjax.settings.grids import LABEL
 from ddjax.settings.titles import legend_title
-from ddjax.simulation.summaries import is_percentage
+from ddjax.simulation.summaries import is_percentage, name_worst
 from ddjax.sweeps.statistics import total_traffic_bytes
 
 _SYSTEM = ("algorithm", LABEL, "consensus")  # settings that tell lines apart; other settings tell figures apart
 
 
-def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
+def draw_frontier(results: pd.DataFrame, metric: str, is_sampled: bool = False) -> dict[str, bytes]:
     """Plot each algorithm's test score against its traffic, from the table that `selection.test_table` returns.
 
     Each experimental condition, such as a dataset or a number of devices, gets its own figures. An algorithm that
-    sends nothing is drawn as a horizontal line.
+    sends nothing is drawn as a horizontal line. `is_sampled` says that the runs have scored only some devices.
 
     Returns:
       File name → content of the file.
@@ -37,6 +37,7 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
     facets = [name for name in columns if name not in line_settings]
     constant = [name for name in facets if name in BINDING and results[name].nunique() == 1]  # not in file names
     worst = f"{metric}_{TASKS[metric].worst}"
+    worst_label = name_worst(is_sampled)
     figures: dict[str, bytes] = {}
     for facet in _facet_combinations(results, facets):
         # An algorithm that does not use a setting (`local` does not use the graph) is in the figure of every value.
@@ -46,7 +47,7 @@ def draw_frontier(results: pd.DataFrame, metric: str) -> dict[str, bytes]:
         names = [_label_line(key, table, facet) for key, table in algorithms]
         looks = choose_looks([name.partition(", ")[::2] for name in names])
         suffix = "".join(f"-{name}={_filename_part(value)}" for name, value in facet.items() if name not in constant)
-        for column, text in ((f"{metric}_mean", f"mean {label}"), (worst, f"worst device's {label}")):
+        for column, text in ((f"{metric}_mean", f"mean {label}"), (worst, f"{worst_label} device's {label}")):
             lines = [
                 _algorithm_line(number, table, column, rows)._replace(
                     label=legend_title(names[number]), look=looks[number]

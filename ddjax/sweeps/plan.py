@@ -118,6 +118,16 @@ class SweepSettings:
         "Whether every run uses all accelerators or cores of its process, as in ddjax train. Otherwise, a run gets "
         "several only if it does not fit on one, or if the sweep then ends sooner.",
     )
+    dry_run: bool = _sweep(
+        False,
+        "Whether to only check the settings and print the plan: the batches and shards, and the memory and disk space "
+        "to request. Nothing is trained or written.",
+        is_main=True,
+    )
+    gpus: int = _sweep(
+        0, "Number of GPUs of each process for which --dry_run plans; by default, it plans for this machine.", minimum=0
+    )
+    gpu_gigabytes: float = _sweep(0.0, "Memory of each of the --gpus, in GB of 10⁹ bytes.", minimum=0, maximum=1e6)
     checkpoint_minutes: float = _sweep(
         Settings.checkpoint_minutes,
         "Minutes after which each active run writes its next checkpoint; with 0, only a signal makes it write one.",
@@ -135,6 +145,10 @@ class SweepSettings:
         for name, field in builtin_fields(self).items():
             if field.minimum is not None:
                 field.check(getattr(self, name))
+        if (self.gpus or self.gpu_gigabytes) and not (self.dry_run and self.gpus and self.gpu_gigabytes):
+            raise InputError(
+                "--gpus and --gpu_gigabytes together describe the machine for --dry_run; a real sweep finds its GPUs"
+            )
         if self.all_accelerators and self.runs_at_once > 1:
             raise InputError("with --all_accelerators, runs are trained one at a time; leave out --runs_at_once")
 

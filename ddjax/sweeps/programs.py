@@ -2,8 +2,9 @@
 
 import collections
 import dataclasses
+import functools
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.construction.derived import record_strategies
@@ -12,12 +13,14 @@ from ddjax.settings.usage import needs_reference
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Allocation, Workload, allocate_accelerators
 from ddjax.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs, split_batch
+from ddjax.sweeps.interpolation import check_networks, estimate_programs
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.pool import Pool
 from ddjax.sweeps.reporter import SILENT, Reporter
 from ddjax.sweeps.schedule import BatchQueue, count_parallel_batches
 from ddjax.sweeps.store import Store
+from ddjax.sweeps.training_job import TrainingJob
 from ddjax.text.phrases import format_count
 
 
@@ -58,13 +61,18 @@ def _group_runs(store: Store) -> dict[tuple, list[SweepRun]]:
 
 
 def group_programs(
-    cells: Sequence[SweepRun], store: Store, pool: Pool, reporter: Reporter = SILENT
+    cells: Sequence[SweepRun],
+    store: Store,
+    pool: Pool,
+    reporter: Reporter = SILENT,
+    measure: Callable[..., Iterator[tuple[SweepRun, estimates.Estimate]]] | None = None,
 ) -> list[EstimatedQueue]:
     """Divide the runs of `store` that share a program with any of `cells` into batches, and estimate their costs.
 
-    A description of the runs' data is sent to `reporter`.
+    A description of the runs' data is sent to `reporter`. `measure` replaces `Pool.measure`.
 
-    One run of each group is built here, before any run starts, so that mistakes in the settings are reported early.
+    One run of each group is built here, before any run starts, so that mistakes in the settings are reported early;
+    `interpolation` limits this if there are many numbers of devices.
     With `autotune`, the fastest execution strategies are found for that run and applied to its whole group. This does
     not change the names of the runs.
     """
@@ -76,7 +84,11 @@ def group_programs(
     warnings: list[str] = []
     decided = []
     uses_reference = any(needs_reference(run.settings.entry, run.settings) for run in firsts)
-    for run, estimate in pool.measure(firsts, reporter.say):
+    build = functools.partial(measure or pool.measure, say=reporter.say)
+    interpolable = [group[0] for group in by_program.values()] if isinstance(pool.job, TrainingJob) else []
+    by_name = estimate_programs(firsts, interpolable, build, functools.partial(pool.call, check_networks))
+    for run in firsts:
+        estimate = by_name[run.name]
         store.check_data(estimate.files)
         store.record_traces(run, estimate.traces)
         group = by_program[run.program]
@@ -171,7 +183,7 @@ def select_batches(programs: Sequence[BatchQueue], todo: Collection[str], allowe
 
 def allocate_programs(
     programs: Sequence[EstimatedQueue], store: Store, pool: Pool, runs_at_once: int
-) -> list[BatchQueue]:
+) -> list[EstimatedQueue]:
     """Split the batches and spread the runs that would otherwise keep the sweep waiting; see `allocation`."""
     if runs_at_once == 1 or pool.process_size < 2:
         return [*programs]
@@ -181,7 +193,7 @@ def allocate_programs(
         workloads = {name: _keep_batches_whole(workload) for name, workload in workloads.items()}
     allocations = allocate_accelerators(workloads, pool.process_size, pool.layout)
     saved = store.inventory.list_checkpoints()
-    allocated: list[BatchQueue] = []
+    allocated: list[EstimatedQueue] = []
     for program in programs:
         if program.estimate.is_spread or allocations[program.name] == Allocation(workloads[program.name].width):
             allocated.append(program)
@@ -197,7 +209,7 @@ def _keep_batches_whole(workload: Workload) -> Workload:
     return Workload(workload.divisible * workload.width, workload.latency, 1, math.ceil(workload.runs / workload.width))
 
 
-def _apply_allocation(program: EstimatedQueue, allocation: Allocation, saved: Collection[str]) -> list[BatchQueue]:
+def _apply_allocation(program: EstimatedQueue, allocation: Allocation, saved: Collection[str]) -> list[EstimatedQueue]:
     """Divide the batches of a program; several runs stay together if the key of their checkpoint is in `saved`."""
     continued = []
     divided = []

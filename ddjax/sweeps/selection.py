@@ -274,6 +274,10 @@ def test_table(
         for name in dict.fromkeys((f"{metric}_mean", worst, column)):
             values = np.array([final[name] for final in final_rows], float)
             row[name], row[f"± {name}"] = confidence_interval(np.where(np.isinf(values), np.nan, values))
+        errors = [error for final in final_rows if pd.notna(error := final.get(f"{metric}_sampling_error"))]
+        if errors:
+            row["evaluated_devices"] = max(final["evaluated_devices"] for final in final_rows)
+            row[f"{metric}_sampling_error"] = max(errors)
         sent, total = (
             np.mean([final[name] for final in final_rows]) if final_rows else math.nan
             for name in ("bytes_sent_total", "bytes_in_all")

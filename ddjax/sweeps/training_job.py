@@ -357,7 +357,7 @@ class _Training:
                 texts["private_test.csv"] = private
             if megabytes := self._job.settings.model_megabytes:
                 settings = dataclasses.replace(experiment.record, model_megabytes=megabytes)
-                selection = select_models(experiment._replace(record=settings), last.score, state.snapshot.state)
+                selection = select_models(experiment._replace(record=settings), state.snapshot.state)
                 models = collect_models(experiment, state.snapshot.state, selection)
                 texts |= format_model_files(models, settings.include)
                 summary["models"] = selection.facts()

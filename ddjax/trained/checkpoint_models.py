@@ -40,7 +40,8 @@ def read_checkpoint_models(folder: Path, config: Mapping[str, Any], models: str)
         name = ".".join(re.findall(r"\['?(.*?)'?\]", keys))
         parameters.setdefault(group, {})[name] = array if group else array[None]
     settings = Record(models=models, devices=flags["devices"], feature_views=flags["feature_views"])
-    is_honest = ~np.isnan(np.array(evaluation["score"], float))
+    is_scored = ~np.isnan(np.array(evaluation["score"], float))
+    is_honest = is_scored if flags["byzantine"] else np.ones_like(is_scored)  # a sample leaves out honest devices too
     has_devices = "0" in parameters
     trained = []
     start = 0

@@ -416,7 +416,7 @@ class RunCollector(Callback):
 
     def on_end(self, run: RunState) -> None:
         """Copy the results and the trained models to host memory, and store them in `self.run`."""
-        selection = select_models(run.experiment, run.evaluation.score, run.snapshot.state)
+        selection = select_models(run.experiment, run.snapshot.state)
         models = collect_models(run.experiment, run.snapshot.state, selection)
         records_as_stored = json.dumps(
             [

@@ -53,7 +53,7 @@ class FolderWriter(RowWriter):
     def on_training_end(self, run: RunState) -> None:
         """Write the models, `summary.json` and `links.csv`, so that no later error loses them."""
         experiment = run.experiment
-        selection = select_models(experiment, run.evaluation.score, run.snapshot.state)
+        selection = select_models(experiment, run.snapshot.state)
         run.summary["models"] = selection.facts()
         try:
             models = collect_models(experiment, run.snapshot.state, selection)

@@ -74,7 +74,7 @@ def test_each_shard_holds_the_rows_of_its_devices_and_no_others(shards, groups):
     rng = np.random.default_rng(0)
     counts = rng.integers(1, 6, 7).astype(np.int32)
     indices = rng.integers(0, 50, (7, 5)).astype(np.int32)
-    layout = assign_rows_to_shards(indices, counts, shards, groups)
+    layout = assign_rows_to_shards(indices, counts, shards, groups, 50)
     assert layout.total % shards == 0
     part, start, held = layout.total // shards, 0, np.zeros(shards, int)
     for size in groups:

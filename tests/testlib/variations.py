@@ -86,6 +86,8 @@ VARIATIONS = {
     "extra_test": (str(FILES / "other.npz"), {}),
     "evaluate_on": ("validation", {"validation_examples": 12}),
     "eval_examples": (12, {}),
+    "eval_devices": (2, {}),
+    "eval_all_at_end": (True, {"eval_devices": 2}),
     "models": ("mlp_6", {}),
     "activation": ("relu", {"models": "mlp_4"}),
     "topology": ("star", {}),

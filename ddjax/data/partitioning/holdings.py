@@ -63,6 +63,8 @@ def partition_examples(
     count = devices + new_devices
     if listed:
         shares = [rng.permutation(part)[:examples_per_device] if examples_per_device else part for part in listed]
+    elif choice.entry.overlaps and new_devices:
+        shares = _draw_from_two_pools(targets[private], devices, new_devices, options, rng)
     elif not choice.entry.by_owner:
         shares = apply_partition(partition, targets[private], count, rng, options.dirichlet_alpha, examples_per_device)
     elif dataset.owner is None:
@@ -90,6 +92,22 @@ def partition_examples(
     new_rows = np.concatenate([np.zeros(0, int), *new_parts])
     holders = np.repeat(np.arange(new_devices), [*map(len, new_parts)])
     return [private[share] for share in shares[:devices]], new_rows, holders
+
+
+def _draw_from_two_pools(
+    targets: np.ndarray, devices: int, new_devices: int, options: SplitOptions, rng: np.random.Generator
+) -> list[np.ndarray]:
+    """Let the new devices, which come last, draw from their own share of the examples, on which no device trains."""
+    if len(targets) < 2:
+        raise InputError("new_devices needs at least two private examples")
+    reserved = max(1, len(targets) * new_devices // (devices + new_devices))
+    pools = np.split(rng.permutation(len(targets)), [-reserved])
+    arguments = rng, options.dirichlet_alpha, options.examples_per_device
+    return [
+        pool[share]
+        for pool, count in zip(pools, (devices, new_devices), strict=True)
+        for share in apply_partition(options.partition, targets[pool], count, *arguments)
+    ]
 
 
 def remove_seen_examples(

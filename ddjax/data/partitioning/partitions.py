@@ -5,7 +5,8 @@ targets. A partition by owner, such as `natural`, takes the owner (such as the w
 function returns one array per device: the row numbers of the examples that the device holds. The arrays of the `N`
 devices are disjoint and not empty. The total number of rows in these arrays equals the argument `total`. There are two
 exceptions: partitions by owner have no argument `total`, and `pathological` returns fewer rows if it leaves classes
-out. The partition `indices`, which is read from a file, is in the module `index_files`.
+out. The partition `indices`, which is read from a file, is in the module `index_files`; those whose arrays are not
+disjoint are in `overlap`.
 """
 
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ddjax.backend.exclusive import run_exclusively
+from ddjax.data.partitioning import overlap
 from ddjax.data.partitioning.index_files import read_index_file
 from ddjax.data.registry import PARTITIONS, PartitionEntry
 from ddjax.errors import InputError
@@ -289,6 +291,8 @@ _SUMMARIES: dict[Callable[..., Parts], str] = {
     pathological: "classes per device: {}",
     quantity_skew: "devices differ only in their number of examples",
     natural: "devices get the examples of their owners",
+    overlap.overlapping_iid: "each device draws its examples uniformly from all, with replacement",
+    overlap.overlapping_dirichlet: "label skew as with dirichlet, but devices draw their examples with replacement",
     read_index_file: "the file lists each device's training examples, counted from 0",
 }
 _ALPHA = ("dirichlet_alpha",)
@@ -302,6 +306,8 @@ PARTITIONS.add(
 PARTITIONS.add(PartitionEntry("quantity", quantity_skew, uses=_ALPHA))
 PARTITIONS.add(PartitionEntry("natural", natural, (Argument("KEY", optional=True),), by_owner=True))
 PARTITIONS.add(PartitionEntry("indices", read_index_file, (Argument("FILE"),)))
+for _entry in overlap.ENTRIES:
+    PARTITIONS.add(_entry)
 
 
 def apply_partition(
@@ -325,7 +331,8 @@ def apply_partition(
       examples_per_device: mean number of examples per device; 0 to divide all `M` examples.
 
     Returns:
-      One array per device, with the row numbers of its examples. The arrays are disjoint and not empty.
+      One array per device, with the row numbers of its examples. The arrays are not empty, and are disjoint unless the
+      partition is `overlapping_iid` or `overlapping_dirichlet`.
 
     Raises:
       InputError: the name is unknown, the partition needs labels but the targets are for regression, there are too few
@@ -351,16 +358,20 @@ def apply_partition(
         raise InputError(
             f"partition {name!r} needs labels, but this dataset has numbers to predict; use iid, quantity or natural"
         )
-    if len(labels) < devices:
+    total = examples_per_device * devices or len(labels)
+    remedy = overlap.suggest_overlap(entry.by_label)
+    if entry.overlaps:
+        if examples_per_device < 1:
+            raise InputError(f"partition {name!r} needs the number of draws; set --examples_per_device")
+    elif len(labels) < devices:
         raise InputError(
             f"{len(labels)} private examples are too few for {devices} devices; "
-            "use fewer devices or a smaller reference set"
+            f"use fewer devices or a smaller reference set, or {remedy}"
         )
-    total = examples_per_device * devices or len(labels)
-    if not 0 < total <= len(labels):
+    elif not 0 < total <= len(labels):
         raise InputError(
             f"{devices} devices × {examples_per_device} examples need {total} private examples, but only "
-            f"{len(labels)} are left besides the reference set"
+            f"{len(labels)} are left besides the reference set; use fewer, or {remedy}"
         )
     if not 0 < alpha <= 1e6:
         raise InputError(f"dirichlet_alpha must be a positive number up to 1e6, got {alpha}")

@@ -19,7 +19,8 @@ from ddjax.simulation.summaries import drop_nan, format_score, score_statistics
 def _measure_personalized(run: Experiment, state: Any, last: Evaluation) -> np.ndarray:
     settings = run.record
     first_step = find_end_of_warmup(settings, run.population.steps_per_round(run.problem.private_indices.shape[1]))
-    return evaluate_personalized(run.simulation, state, settings.seed, settings.personal_steps, first_step)
+    scores = evaluate_personalized(run.simulation, state, settings.seed, settings.personal_steps, first_step)
+    return np.where(np.isnan(last.score), np.nan, scores)
 
 
 def _summary_lines(run: Experiment, metric: str, score: np.ndarray) -> Iterator[tuple[str, str, str]]:

@@ -43,18 +43,23 @@ class ThreatModel(NamedTuple):
             return make_server_receiver(None, None, rule)
         return make_server_receiver(self._lie(decisions), self._byzantine, rule)
 
-    def poison(self, problem: Problem, classes: int) -> Problem:
+    def poison(self, problem: Problem, classes: int, shares_examples: bool = False) -> Problem:
         """If the attack poisons data, return the problem with the examples of the Byzantine devices changed.
 
         A backdoor also adds `Problem.triggered_test`: the test examples that are not in the first class, with the
         backdoor trigger applied.
 
         Raises:
-          InputError: the attack changes labels, but the task is regression.
+          InputError: the attack changes labels, but the task is regression, or the devices share examples.
         """
         entry = None if self.honest is None else ATTACKS.parse(self.kind).entry
         if not entry or not (entry.relabel or entry.trigger):
             return problem
+        if shares_examples:
+            raise InputError(
+                f"--byzantine={self.kind} would also poison the honest devices that share an example; use a partition "
+                "without overlap, or an attack on messages"
+            )
         if infer_task(problem.y) is not CLASSIFICATION:
             reason = "the task is regression" if problem.y.dtype.kind == "f" else "the task is no plain classification"
             raise InputError(f"--byzantine={self.kind} changes class labels, but {reason}")

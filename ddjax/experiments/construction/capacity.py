@@ -10,7 +10,7 @@ import numpy as np
 from ddjax.backend import host
 from ddjax.backend.accelerators import free_accelerator_memory, has_unknown_memory, runs_on_host
 from ddjax.backend.eager import abstract_key
-from ddjax.backend.plan import UNDERESTIMATE
+from ddjax.backend.plan import UNDERESTIMATE, current_plan
 from ddjax.backend.processes import max_over_processes
 from ddjax.backend.unstable import list_constants
 from ddjax.data import Dataset, find_dataset
@@ -52,12 +52,26 @@ def check_and_describe_memory(simulation: Simulation) -> str:
         available = "the GPU's allocator reports no limit, so ddjax cannot check whether the run fits"
     else:
         place = "free on this machine" if runs_on_host() else "free on an accelerator"
-        _check_fits(least, free, place)
+        check_fits(least, free, place, suggest_smaller_run(simulation))
         if UNDERESTIMATE * peak > free:
-            peak = least + max(_planned_temporaries(simulation, program) for program in ("advance", "measure"))
-            _check_fits(peak, free, place, _SMALLER_ROUND)
+            peak = least + max(count_compiled_temporaries(simulation, program) for program in ("advance", "measure"))
+            check_fits(peak, free, place, _SMALLER_ROUND)
         available = f"{format_bytes(free)} is {place}"
     return f"{format_bytes(least)} for data and state, up to {format_bytes(peak)} during a round; {available}"
+
+
+def suggest_smaller_run(simulation: Simulation) -> str:
+    """Name the settings that shrink the largest part of a run's data and state."""
+    problem = simulation.problem
+    rows = len(problem.private_counts), len(problem.reference)
+    state = simulation.shapes.state
+    tables = _tree_bytes([leaf for leaf in jax.tree.leaves(state) if leaf.ndim > 2 and leaf.shape[:2] == rows])
+    parts = {
+        "a smaller --reference_size, because each device keeps a soft decision for each example": tables,
+        "smaller --models, because parameters and their copies take the most": _tree_bytes(state) - tables,
+        "fewer --examples_per_device, because the data take the most": _tree_bytes(problem),
+    }
+    return f"fewer devices, more accelerators, or {max(parts, key=parts.__getitem__)}"
 
 
 def _group_by_memory(simulation: Simulation) -> list[list[jax.Device]]:
@@ -83,7 +97,7 @@ def _available_memory(simulation: Simulation) -> float:
     return -max_over_processes(-least, simulation.mesh)
 
 
-def _planned_temporaries(simulation: Simulation, program: str) -> int:
+def count_compiled_temporaries(simulation: Simulation, program: str) -> int:
     """Compile the simulation's function `program`, and return the bytes that it needs in addition to its inputs."""
     try:
         sizes: Any = simulation.lower(program).compile().memory_analysis()
@@ -120,13 +134,13 @@ def check_memory_before_loading(settings: Record, topology: Topology, groups: li
         return
     problem = _problem_shapes(settings, sample, examples, topology)
     needed = examples * sample.x_train[0].nbytes + _tree_bytes(problem.x)
-    if runs_on_host():
+    if not current_plan().hardware.memory:  # the state lives on the host
         values = factory.collect_hyperparameters(settings) | {"consensus_step_size": 1.0, "learning_rate": 1.0}
         groups = [groups[0]._replace(size=1)] if "pooled" in settings.entry.traits else groups
         algorithm = factory.build_algorithm(settings, problem, sample.outputs, groups, values)
         state = jax.eval_shape(algorithm.init, abstract_key(), problem)
         needed = max(needed, _tree_bytes((problem, state)))
-    _check_fits(needed, host.available_host_memory(), "free on this machine")
+    check_fits(needed, host.available_host_memory(), "free on this machine")
 
 
 def _problem_shapes(settings: Record, sample: Dataset, examples: int, topology: Topology) -> Problem:
@@ -156,7 +170,8 @@ def _tree_bytes(tree: object) -> int:
     return sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))
 
 
-def _check_fits(needed: float, free: float, place: str, remedy: str = _SMALLER_RUN) -> None:
+def check_fits(needed: float, free: float, place: str, remedy: str = _SMALLER_RUN) -> None:
+    """Raise `TooLargeError` if more bytes are `needed` than are `free` at a `place`."""
     if needed > free:
         raise TooLargeError(
             f"this run needs at least {format_bytes(needed)} of memory, but only {format_bytes(free)} is {place}; use "

@@ -63,6 +63,7 @@ class Customization(NamedTuple):
       trees: the tree in which an optimizer gets the parameters, by the optimizer's setting and the architecture,
         wherever this tree differs from ddjax's own.
       disagreement_sample: number of reference examples on which an evaluation measures the disagreement; 0 for all.
+      eval_devices: number of devices that an evaluation scores; 0 for all.
       uniform_start: as in `Population`.
       models: the constructors that the run has built so far.
       sequential: as in `Population`.
@@ -84,6 +85,7 @@ class Customization(NamedTuple):
     frozen: tuple[tuple[Architecture, FrozenParameters], ...] = ()
     trees: tuple[tuple[tuple[str, Architecture], ParameterTree], ...] = ()
     disagreement_sample: int = 0
+    eval_devices: int = 0
     uniform_start: bool = False
     models: ModelCache = ModelCache(None)
     sequential: bool = False

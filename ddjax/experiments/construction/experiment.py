@@ -21,6 +21,7 @@ from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, foll
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
 from ddjax.data.owners import place_owners
+from ddjax.data.partitioning.overlap import has_overlap
 from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import (
@@ -70,6 +71,7 @@ from ddjax.settings.settings import Settings
 from ddjax.settings.usage import is_timed
 from ddjax.simulation import Evaluation, Progress, Simulation, Snapshot, iterate
 from ddjax.simulation.debugging import EagerSimulation
+from ddjax.simulation.runner import evaluate_all_devices
 from ddjax.simulation.simulation import keep_variants, list_variants, open_core
 from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Mixer, Problem
@@ -197,8 +199,13 @@ class Experiment(NamedTuple):
             yield snapshot, self.measure(snapshot.state, last) if measure and last.round == settings.rounds else last
 
     def measure(self, state: Any, last: Evaluation) -> Evaluation:
-        """Take the enabled post-training measurements, such as `audit`, and add them to the evaluation `last`."""
+        """Take the enabled post-training measurements, such as `audit`, and add them to the evaluation `last`.
+
+        With `eval_all_at_end`, the scores of all devices first replace those of a sample.
+        """
         with execution.precision_scope(self.record), _advise_on_divergence(self.record):
+            if self.record.eval_all_at_end and last.sampling_error is not None:
+                last = evaluate_all_devices(self.simulation, state, last)
             measured = {choice.spec: choice.build(self, state, last) for choice in enabled_measurements(self.record)}
         return last._replace(measured=measured)
 
@@ -328,7 +335,8 @@ def _equip_devices(
     """Return the groups of devices with their models, losses and weights, and the problem that they train on."""
     plain = attach_sparse_models(device_groups(settings, facts), facts, bool(inputs.privacy_level(settings)))
     problem, customized = _attach_customization(settings, problem, facts, plain)
-    problem = draw_byzantine_devices(settings, settings.seed).poison(problem, facts["outputs"])
+    attackers = draw_byzantine_devices(settings, settings.seed)
+    problem = attackers.poison(problem, facts["outputs"], has_overlap(settings.partition))
     groups = _match_and_freeze_weights(settings, problem, facts, customized, hyperparameters)
     return _pool_devices(settings, problem, groups) if "pooled" in settings.entry.traits else (problem, groups)
 
@@ -554,7 +562,7 @@ def _attach_customization(
         inputs.check_task(settings, problem, custom.has_logits)
     custom = assumptions.check_models(settings, problem, facts, custom, build_models(custom))
     if not is_study:
-        custom = custom._replace(disagreement_sample=_DISAGREEMENT_SAMPLE)
+        custom = custom._replace(disagreement_sample=_DISAGREEMENT_SAMPLE, eval_devices=settings.eval_devices)
     if settings.uniform_start or is_study:
         custom = custom._replace(uniform_start=True)
     return problem, _customize_groups(groups, **custom._replace(models=cache)._asdict())

@@ -75,6 +75,7 @@ from ddjax.settings.parameters import list_arguments, setting_fields
 from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
 from ddjax.settings.settings import select_fields
 from ddjax.settings.usage import entry_parameters, is_timed, select_entry
+from ddjax.simulation.device_sample import DeviceSample
 from ddjax.simulation.evaluation import average_model
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.types import Algorithm, Learner, Mixer, Problem, working_dtype
@@ -103,8 +104,8 @@ def collect_hyperparameters(settings: Record) -> dict[str, Any]:
     is_decoupled = "optimizer" in settings.used and default_weight_decay(settings.optimizer)
     if settings.weight_decay and penalizes and not is_decoupled:
         values[L2_PENALTY] = values.pop("weight_decay")
-    if settings.byzantine:
-        values["seed"] = settings.seed  # which determines the Byzantine devices
+    if settings.byzantine or settings.eval_devices:
+        values["seed"] = settings.seed  # which determines the Byzantine devices and the evaluated ones
     return values
 
 
@@ -457,6 +458,11 @@ def build_algorithm(
         built = with_client_selection(built, rule, servers.drawn_fraction(settings))
     evaluated: dict[str, Any] = {"population": devices, "scored": senders.honest}
     evaluated["disagreement_sample"] = groups[0].customization.disagreement_sample
+    sample_size = groups[0].customization.eval_devices
+    if sample_size == 1:
+        raise InputError("--eval_devices=1 would have no sampling error; evaluate at least 2 devices")
+    if 0 < sample_size < devices.size:
+        evaluated["device_sample"] = DeviceSample(sample_size, values["seed"])
     if entry.averages or (_exchanges_parameters(settings) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(average_model, devices, senders.honest)
     return built._replace(extras={**built.extras, **evaluated}, mixers=mixers)

@@ -18,6 +18,7 @@ from ddjax.data.metadata import describe_inputs
 from ddjax.data.new_examples import read_reference
 from ddjax.data.owners import place_owners
 from ddjax.data.partitioning.holdings import count_new_devices
+from ddjax.data.partitioning.overlap import has_overlap, suggest_overlap
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
@@ -435,11 +436,15 @@ def check_enough_examples(settings: Record) -> None:
         settings.devices <= _FEW_DEVICES
         or "topology" not in settings.used
         or data.find_dataset(settings.dataset).generated
+        or has_overlap(settings.partition)
     ):
         return
-    count = len(load_device_dataset(settings).y_train)
-    if count < settings.devices:
-        raise InputError(f"{count} training examples are too few for {settings.devices} devices; use fewer devices")
+    dataset = load_device_dataset(settings)
+    if (count := len(dataset.y_train)) < settings.devices:
+        remedy = suggest_overlap(dataset.has_labels and not dataset.next_token)
+        raise InputError(
+            f"{count} training examples are too few for {settings.devices} devices; use fewer devices, or {remedy}"
+        )
 
 
 def prepare_inputs(

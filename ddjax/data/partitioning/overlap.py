@@ -1,0 +1,70 @@
+"""Partitions in which devices draw their examples independently, so that any number of devices can be filled."""
+
+import numpy as np
+
+from ddjax.data.partitioning.options import SplitOptions
+from ddjax.data.registry import PARTITIONS, PartitionEntry
+from ddjax.errors import InputError
+
+
+def overlapping_iid(
+    labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float
+) -> list[np.ndarray]:
+    """Let each device draw `total / devices` examples uniformly, with replacement."""
+    return [*rng.integers(len(labels), size=(devices, total // devices))]
+
+
+def overlapping_dirichlet(
+    labels: np.ndarray, total: int, devices: int, rng: np.random.Generator, alpha: float
+) -> list[np.ndarray]:
+    """Let device `n` draw `total / devices` examples with replacement, from its class mix `q_n ~ Dirichlet(alpha · p)`.
+
+    `p` is as in `partitions.dirichlet`. No class is ever exhausted, so the label skew does not depend on `devices`.
+    """
+    sizes = np.unique(labels, return_counts=True)[1]
+    mixes = rng.dirichlet(alpha * sizes / sizes.mean(), size=devices)
+    counts = rng.multinomial(total // devices, mixes)
+    drawn = np.repeat(np.tile(np.arange(len(sizes)), devices), counts.ravel())
+    starts = np.cumsum(sizes) - sizes
+    rows = np.argsort(labels, kind="stable")[starts[drawn] + rng.integers(sizes[drawn])]
+    return [*rng.permuted(rows.reshape(devices, -1), axis=1)]
+
+
+def has_overlap(partition: str) -> bool:
+    """Return whether a partition, which may be empty, lets devices share examples."""
+    return bool(partition) and PARTITIONS.parse(partition).entry.overlaps
+
+
+def suggest_overlap(is_by_label: bool) -> str:
+    """Return the flags that fill any number of devices, as the remedy of a refusal."""
+    return f"let devices share examples with --partition=overlapping_{'dirichlet' if is_by_label else 'iid'}"
+
+
+def check_overlap(options: SplitOptions) -> None:
+    """Raise `InputError` if devices share examples, and an option needs examples that belong to one device."""
+    if not has_overlap(options.partition):
+        return
+    shared = f"with --partition={options.partition}, devices share examples"
+    if options.privacy:
+        raise InputError(f"{shared}, so differential privacy would not hold; use a partition without overlap")
+    if options.audit:
+        raise InputError(f"{shared}, so --audit cannot tell members from others; use a partition without overlap")
+    if options.feature_shift:
+        raise InputError(f"{shared}, which --feature_shift cannot change for each device; leave out one of the two")
+
+
+def index_shared_examples(rows: np.ndarray, indices: np.ndarray, available: int) -> tuple[np.ndarray, np.ndarray]:
+    """Change the results of `holdings.index_partition` so that devices refer to one copy of each example.
+
+    Unused copies fill the rows up to the number of draws or of `available` examples, so that all seeds share a program.
+    """
+    distinct, positions = np.unique(rows, return_inverse=True)
+    return np.resize(distinct, min(len(rows), available)), positions[indices].astype(indices.dtype)
+
+
+ENTRIES = (
+    PartitionEntry("overlapping_iid", overlapping_iid, overlaps=True),
+    PartitionEntry(
+        "overlapping_dirichlet", overlapping_dirichlet, uses=("dirichlet_alpha",), by_label=True, overlaps=True
+    ),
+)
