@@ -32,8 +32,7 @@ def store_once(compute: Callable[[], pd.DataFrame], settings: dict[str, Any]) ->
             results = compute()
         path.parent.mkdir(parents=True, exist_ok=True)
         results.to_parquet(path)
-        scores = results.accuracy_mean if "accuracy_mean" in results else results.mse_mean
-        print(settings, f"{scores.iloc[-1]:.3f}", flush=True)
+        print(settings, *results.filter(["accuracy_mean", "mse_mean"]).iloc[-1].round(3), flush=True)
     return pd.read_parquet(path)
 
 

@@ -142,6 +142,11 @@ def traffic() -> None:
     save(draw_traffic(TABLES["mixed traffic"]), "architectures")
 
 
+def many_devices() -> None:
+    """Draw the accuracy, the time and the memory of up to 65,536 devices."""
+    subprocess.run([sys.executable, Path(__file__).with_name("many_devices.py")], check=True)
+
+
 def list_stale_pictures(since: float) -> list[str]:
     """Return the pictures that were last written before this time."""
     return [path.name for path in DOCS.rglob("*.png") if path.stat().st_mtime < since]
@@ -151,7 +156,7 @@ GROUPS = {
     draw.__name__: draw
     for draw in (
         *(readme, first_sweep, examples, federated_tutorial, flax_tutorial),
-        *(studies, simulated_time, rivals, traffic),
+        *(studies, simulated_time, rivals, traffic, many_devices),
     )
 }
 

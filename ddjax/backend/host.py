@@ -41,7 +41,7 @@ def read_xla_flags() -> str:
 
 def available_cores() -> int:
     """Return the number of cores that this process may use."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    count = os.process_cpu_count() or 1
     for group in _cgroup_directories("cpu"):
         quota = _read_words(group / "cpu.max") or _read_words(group / "cpu.cfs_quota_us") + _read_words(
             group / "cpu.cfs_period_us"

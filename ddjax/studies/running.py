@@ -32,6 +32,7 @@ from ddjax.settings.usage import describe_setting_users
 from ddjax.storage import records
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration.presets import restore_presets
+from ddjax.storage.migration.sweeps import keep_defaults
 from ddjax.studies import tables
 from ddjax.studies.curves import Curve, group_differing_in, reached_solution
 from ddjax.studies.derive import prepare_curve
@@ -57,7 +58,7 @@ from ddjax.sweeps.context import Context
 from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.reporter import Reporter
-from ddjax.sweeps.stored_plan import read_plan
+from ddjax.sweeps.stored_plan import StoredPlan, read_plan
 from ddjax.text.phrases import format_count
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
@@ -229,6 +230,7 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
     reporter = context.reporter
     runs = plan_study(request, reporter.warn)
     course.check_comparison(runs, read_plan(folder))
+    runs = _keep_stored_defaults(runs, read_plan(folder))
     context = context.place_shard(folder)
     for note in (*describe_grids(request.grids, request.present - request.inherited), *plan.describe_formulas(runs)):
         reporter.say(note)
@@ -271,6 +273,12 @@ def execute_study(request: GivenSettings, folder: Path, context: Context) -> tup
         reason = json.loads(min(folder.glob("failed/*.json")).read_text("utf-8"))["reason"]
         raise InputError(f"no configuration has finished, because a run failed: {reason}")
     return curves, summary, code
+
+
+def _keep_stored_defaults(runs: Sequence[SweepRun], stored: StoredPlan) -> list[SweepRun]:
+    """Give the runs the defaults with which a stored study began, before step sizes are derived from them."""
+    unnamed = {name: values | {"study_settings": None} for name, values in stored.runs.items()}
+    return keep_defaults(runs, unnamed, stored.content)
 
 
 def _name_before_study(values: dict[str, Any]) -> str:

@@ -176,7 +176,7 @@ def _tabulate_programs(programs: Sequence[_Program], listed: Collection[str]) ->
     columns: dict[str, list[Any]] = {}
     for name in dict.fromkeys(("algorithm", "devices", *(name for name in groups[0][0].values if name in named))):
         cells = [_join_values([run.values.get(name) for run in runs]) for runs in groups]
-        if name in ("algorithm", "devices") or len({*cells}) > 1:
+        if name in ("algorithm", "devices") or len({*cells} - {""}) > 1:
             columns[name] = cells
     amounts = [
         {

@@ -13,7 +13,7 @@ GIB = 2**30
 @pytest.fixture
 def linux(tmp_path, monkeypatch):
     """A machine of 64 cores with 100 GiB of free memory; returns a function that writes the files of control groups."""
-    monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(64)), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
     for name, path in (("_PROCESS", "process"), ("_GROUPS", "groups")):
         monkeypatch.setattr(host, name, tmp_path / path)
     monkeypatch.setattr(host.psutil, "virtual_memory", lambda: mock.Mock(available=100 * GIB, total=100 * GIB))

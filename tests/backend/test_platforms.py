@@ -20,6 +20,7 @@ import os, signal, sys
 import asyncio, filelock, psutil  # which have their own code for Windows
 for name in ("sysconf", "geteuid", "sched_getaffinity", "SIGHUP", "SIGUSR1"):
     vars(signal if name.isupper() else os).pop(name, None)
+os.process_cpu_count = os.cpu_count
 sys.modules.update(dict.fromkeys(("resource", "fcntl", "grp", "pwd")))
 import ddjax, ddjax.cli.benchmark
 ddjax.train(algorithm="local", models="linear", devices=2, rounds=1)

@@ -50,7 +50,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
     assert summary(out)["parameters_per_device"] == 650
     sent = 4 * 2 * 6 * (64 * 10 * 4)  # devices × links × rounds × payload
     assert summary(out)["bytes_sent_total"] == sent == int(rows(out)[-1]["bytes_sent_total"])
-    images = 4 * 359 * 64  # devices × reference examples × pixels
+    images = 4 * 64 * 64  # devices × reference examples in the first window × pixels
     assert {summary(out)["bytes_reference"], *(int(row["bytes_reference"]) for row in rows(out))} == {images}
     assert [row["round"] for row in rows(out)] == ["0", "3", "6"]
     printed = capsys.readouterr().out

@@ -88,7 +88,7 @@ def test_named_gpus_decide_the_width_of_batches_and_whether_a_run_is_spread():
     assert large["run_bytes"] > tables
     spread = ddjax.sweep(**settings, gpus=8, gpu_gigabytes=0.9 * tables / 1e9).iloc[0]
     assert spread["accelerators"] == 8
-    with pytest.raises(InputError, match=r"needs at least .* is on a GPU; .* --reference_size"):
+    with pytest.raises(InputError, match=r"needs at least .* is on a GPU; .* reference_size"):
         ddjax.sweep(**settings, gpus=1, gpu_gigabytes=0.9 * tables / 1e9)
 
 

@@ -243,7 +243,8 @@ def _apply_defaults(run: SweepRun, defaults: Mapping[str, Any]) -> SweepRun:
     settings = drop_unused_settings(
         settings, [key for key, x in settings.decisions.items() if x.origin is Origin.PREFERRED]
     )
-    values = run.values | used_values(settings)
+    before = used_values(run.settings)  # the settings of a study have step sizes that its names leave open
+    values = run.values | {name: value for name, value in used_values(settings).items() if value != before.get(name)}
     return run._replace(name=hashed_run_name(values) + split_copy(run.name)[1], settings=settings, values=values)
 
 

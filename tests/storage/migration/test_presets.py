@@ -94,6 +94,15 @@ def test_a_released_study_is_continued(tmp_path, capsys):
     assert "1 run; 1 done already" in capsys.readouterr().out
 
 
+def test_a_tuned_study_continues_with_the_defaults_of_its_release(tmp_path, capsys):
+    settings = {"algorithm": "scaffold", "dataset": "quadratic", "devices": 4, "rounds": 100, "target_error": 1e-4}
+    folder = copied("scaffold_study", "studies/target", tmp_path)
+    ddjax.convergence(**settings, seeds=2, output_dir=folder)
+    assert "2 runs; 1 done already" in capsys.readouterr().out
+    configs = [json.loads(path.read_text("utf-8")) for path in folder.glob("cells/*/config.json")]
+    assert [config["flags"]["local_steps"] for config in configs] == [1, 1]
+
+
 def test_a_sweep_grows_with_its_presets_after_an_upgrade(tmp_path, monkeypatch):
     monkeypatch.setattr(flag_files, "PUBLISHED", tmp_path)
     settings = base_settings("fedavg", rounds=None, flagfile="short", recommended=True, output_dir=tmp_path / "sweep")
