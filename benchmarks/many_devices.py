@@ -37,22 +37,30 @@ CASES = [
 UNITS = {"MB": 1e-3, "GB": 1}
 
 
-def measure_memory(algorithm: str, model: str, devices: int, references: int) -> pd.DataFrame:
-    """Return a row with the predicted and the measured peak of a sweep of one run, in GB."""
+def make_command(case: tuple[str, str, int, int], folder: str) -> list[str]:
+    """Return the command of a sweep with the one run of a case."""
+    algorithm, model, devices, references = case
     flags = [f"--algorithm={algorithm}", f"--models={model}", f"--devices={devices}", f"--reference_size={references}"]
     flags += ["--eval_examples=256"] if model == "cnn" else []
+    return [sys.executable, "-m", "ddjax", "sweep", *COMMON, *flags, *sys.argv[1:], f"--output_dir={folder}"]
+
+
+def predict_peak(case: tuple[str, str, int, int]) -> float:
+    """Return the GB that the dry run predicts."""
     with tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", "ddjax", "sweep", *COMMON, *flags, *sys.argv[1:], f"--output_dir={folder}"]
-        plan = subprocess.run([*command, "--dry_run"], check=True, capture_output=True, text=True).stdout
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
-            _, status, usage = os.wait4(process.pid, 0)
+        plan = subprocess.run([*make_command(case, folder), "--dry_run"], check=True, capture_output=True, text=True)
+    ((number, unit),) = re.findall(r"peak is about ([\d.]+) (\w+)", plan.stdout)
+    return float(number) * UNITS[unit]
+
+
+def measure_peak(case: tuple[str, str, int, int]) -> pd.DataFrame:
+    """Return a row with the case and its measured peak in GB."""
+    with tempfile.TemporaryDirectory() as folder, subprocess.Popen(make_command(case, folder)) as process:
+        _, status, usage = os.wait4(process.pid, 0)
     if status:
-        sys.exit(f"the sweep with {' '.join(flags)} failed")
-    ((number, unit),) = re.findall(r"peak is about ([\d.]+) (\w+)", plan)
-    row = {"algorithm": algorithm, "model": model, "devices": devices, "references": references}
-    row |= {"predicted": float(number) * UNITS[unit], "measured": usage.ru_maxrss * 1024 / 1e9}
-    print(row, flush=True)
-    return pd.DataFrame([row])
+        sys.exit(f"the sweep of {case} failed")
+    row = dict(zip(("algorithm", "model", "devices", "references"), case, strict=True))
+    return pd.DataFrame([row | {"measured": usage.ru_maxrss * 1024 / 1e9}])
 
 
 def draw_figure(results: pd.DataFrame, timings: pd.DataFrame, peaks: pd.DataFrame) -> Figure:
@@ -84,7 +92,8 @@ def main() -> None:
     results = run_sweep("many_devices", *sys.argv[1:])
     timings = pd.read_csv(RUNS / "many_devices" / "timings.csv").filter(["cell", "seconds_train"])
     timings = timings.merge(results[["cell", "algorithm", "devices"]].drop_duplicates())
-    peaks = pd.concat([store_once(lambda case=case: measure_memory(*case), {"memory": case}) for case in CASES])
+    peaks = pd.concat([store_once(lambda case=case: measure_peak(case), {"memory": case}) for case in CASES])
+    peaks["predicted"] = [*map(predict_peak, CASES)]
     print(peaks.assign(ratio=peaks.predicted / peaks.measured).round(2).to_string(index=False))
     with matplotlib.rc_context({"font.size": 8, "lines.markersize": 3.5, "lines.linewidth": 1.2}):
         draw_figure(results, timings, peaks).savefig(DOCS / "many_devices.png", dpi=200)

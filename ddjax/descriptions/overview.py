@@ -524,8 +524,10 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     if math.isnan(last.disagreement):  # the models have no soft decisions
         rows.clear()
     if last.sampling_error is not None:
-        sample = f"a random sample of {len(drop_nan(last.score)):,} of the {len(last.score):,} devices"
-        note = f"standard error of the mean {last.metric}; all scores, also the worst, are those of {sample}"
+        size = len(drop_nan(last.score))
+        lines.insert(0, f"scores of a random sample of {size:,} of the {len(last.score):,} devices")
+        lines[1] = lines[1].replace(f"{'worst':>9}", f"{'worst*':>9}")
+        note = f"standard error of the mean {last.metric} on the common set; * is the sample's worst"
         rows.insert(0, ("sampling error", f"{last.sampling_error:.2g}", note))
     if last.private_score is not None:
         *_, tail = result_rows.local_test_columns(last).values()

@@ -267,6 +267,8 @@ class Run:
         run = self.state
         run.snapshot, run.evaluation = snapshot, evaluation
         if evaluation is not self._recorded:
+            if evaluation.round == run.experiment.record.rounds and run.experiment.record.eval_all_at_end:
+                evaluation = run.evaluation = run.experiment.complete_sample(run.snapshot.state, evaluation)
             self._recorded = evaluation
             row = result_rows.tabulate_evaluation(run.experiment, evaluation)
             run.rows.append(dict(row))

@@ -308,6 +308,9 @@ def _split_wrapping_links(start: np.ndarray, end: np.ndarray, width: np.ndarray,
 
 def draw_squares(axis: Axes, scores: np.ndarray, models: np.ndarray, norm: colors.Normalize, colormap: str) -> None:
     """Draw the devices as a grid of squares coloured by score; the devices of each model begin on a new row."""
+    if np.isnan(scores).mean() > 0.5:  # a small sample would be a thin strip beside the devices without scores
+        models = models[~np.isnan(scores)]
+        scores = scores[~np.isnan(scores)]
     columns = math.ceil(math.sqrt(len(scores)))
     blocks, marks, row = [], {}, 0
     for model in dict.fromkeys(models.tolist()):

@@ -23,7 +23,7 @@ from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, 
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import setting_title
 from ddjax.reports.networks import draw_graphs
-from ddjax.reports.notes import describe_redrawn_data, describe_run_warnings, describe_samples, describe_shrinking_data
+from ddjax.reports.notes import describe_redrawn_data, describe_run_warnings, describe_shrinking_data
 from ddjax.reports.page import MARK, Page, count_planned_runs, render_page
 from ddjax.reports.palettes import apply_palette
 from ddjax.reports.panels import (
@@ -97,7 +97,6 @@ class Report:
             columns.append("devices_harmed")
         columns += ["megabytes", *(f"to {goal:g}" for goal in self._goals)]
         self._summary = summarize_seeds(self._curves.cells, columns, self._table_spread)
-        self._notes += describe_samples(sweep, curves.cells)
         self._notes += describe_run_warnings(sweep, curves)
         self._notes += describe_redrawn_data(sweep) + describe_shrinking_data(sweep, curves)
         self.note = " ".join(self._notes)

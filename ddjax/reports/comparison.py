@@ -236,7 +236,7 @@ def compare_runs(
         pd.MultiIndex.from_tuples(headings) if len(headings[0]) > 1 else [column for (column,) in headings],
     )
     conditions = describe_hidden_causes(sweep, runs, [*row_names, *column_names])
-    marks += describe_samples(sweep, runs)
+    marks += describe_samples(sweep, runs, is_final=True)
     caption = _write_caption(sweep, numbers, f"{quantity} {measured.when}".strip(), spread)
     return Comparison(numbers, table, " ".join([caption, *marks, *conditions]))
 

@@ -18,7 +18,7 @@ def report_measures(
       metric: metric by which devices were tested, `accuracy` or `mse`.
       measured: label that names the data split and the metric, such as `test accuracy`.
       own_scores: names of the scores by a user's loss and metrics.
-      is_sampled: whether some evaluations have scored only a sample of the devices.
+      is_sampled: whether the last evaluation of some run has scored only a sample of the devices.
     """
     name, scale = AXES[metric]
     worst = f"{name_worst(is_sampled)} device"

@@ -291,21 +291,21 @@ def describe_shrinking_data(results: ResultTable, curves: Curves) -> list[str]:
     ]
 
 
-def describe_samples(results: ResultTable, runs: pd.DataFrame) -> list[str]:
-    """Say that some of the `runs` have scored only a sample of their devices, and give the largest sampling error."""
-    sampled = results.sampled[results.sampled["cell"].isin(runs.index)]
-    if sampled.empty:
+def describe_samples(results: ResultTable, runs: pd.DataFrame, is_final: bool = False) -> list[str]:
+    """Say that some `runs` have scored a sample of their devices, in their last evaluation if `is_final`."""
+    shown = results.sampled[results.sampled["cell"].isin(runs.index)]
+    ends_with_sample = shown["is_last"].any()
+    if is_final:
+        shown = shown[shown["is_last"]]
+    if shown.empty:
         return []
-    last_rounds = results.evaluations.groupby("cell")["round"].max()
-    final = sampled[sampled["round"] == sampled["cell"].map(last_rounds)]
-    when = "Before the last round, scores" if final.empty else "Scores"
-    shown = sampled if final.empty else final
+    when = "" if ends_with_sample else " before the last round"
     sizes = " or ".join(f"{size:,.0f}" for size in sorted(shown["evaluated_devices"].unique()))
     error = shown[f"{results.metric}_sampling_error"].max()
     amount = f"{100 * error:.2g} points" if results.metric == "accuracy" else f"{error:.2g}"
     return [
-        f"{when} of runs with more devices are those of a random sample of {sizes}; the standard error of a run's mean "
-        f"{AXES[results.metric][0]} is at most {amount}."
+        f"Runs with more than {sizes} devices are scored on a random sample of {sizes}{when}; the standard error of a "
+        f"run's mean {AXES[results.metric][0]} is at most {amount}."
     ]
 
 

@@ -135,7 +135,7 @@ def _slice_runs(results: ResultTable, curves: Curves) -> list[_Slice]:
 def _trace_final_measures(results: ResultTable, curves: Curves, request: ReportOptions) -> Iterator[Panel]:
     x = describe_setting_axis(curves)
     notes = describe_work_of_curves(results, curves, curves.cells) + describe_changes_along(results, curves)
-    notes += describe_samples(results, curves.cells)
+    notes += describe_samples(results, curves.cells, is_final=True)
     for name in results.measures:
         if curves.cells[name].isna().all():
             continue

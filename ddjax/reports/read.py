@@ -95,14 +95,16 @@ class ResultTable(NamedTuple):
 
     @property
     def sampled(self) -> pd.DataFrame:
-        """The evaluations that have scored only a sample of the devices."""
-        errors = self.evaluations.get(f"{self.metric}_sampling_error")
-        return self.evaluations[:0] if errors is None else self.evaluations[errors.notna()]
+        """The evaluations that have scored only a sample of the devices; `is_last` marks the last one of a run."""
+        error = f"{self.metric}_sampling_error"
+        evaluations = self.evaluations.reindex(columns=["cell", "evaluated_devices", error])
+        evaluations["is_last"] = ~evaluations.duplicated("cell", keep="last")
+        return evaluations[evaluations[error].notna().to_numpy()]
 
     @property
     def measures(self) -> dict[str, Measure]:
         """Name → `Measure` for the quantities that a report shows."""
-        return report_measures(self.metric, self.measured, self.own_scores, not self.sampled.empty)
+        return report_measures(self.metric, self.measured, self.own_scores, self.sampled["is_last"].any())
 
     @property
     def measured(self) -> str:

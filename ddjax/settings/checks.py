@@ -223,6 +223,8 @@ def _describe_unused_setting(settings: Record, key: str, field: Field) -> str:
     if dropped and field.name not in entry.declared:  # by `specialize`
         return f"--{field.name} has no effect in this run of {settings.algorithm}: {dropped.help}"
     users = describe_setting_users(field.name)
+    if field.needs_any and field.role is Role.EVALUATION:
+        return f"--{field.flag} needs {users}"
     without = f"--dataset={settings.dataset}" if users.startswith("--dataset=") else _choice_ignoring(key, settings)
     if without == settings.algorithm and key in select_entry(settings.algorithm, ALGORITHMS).names:
         return f"--{field.flag} has no effect on {settings.algorithm} with these settings; leave it out"

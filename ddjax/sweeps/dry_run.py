@@ -1,5 +1,6 @@
 """The dry run of a sweep, which plans it with the functions that a real sweep uses, but trains and writes nothing."""
 
+import collections
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -49,7 +50,9 @@ def plan_dry_run(command_line: GivenSettings, context: Context) -> pd.DataFrame:
     path = course.find_first_folder(settings, runs)
     if plan.selection_column(settings, runs):
         runs = plan_trials(runs, settings)
-        context.reporter.say("this plan has the hyperparameter trials; each selected one then runs with all seeds")
+        context.reporter.say(
+            "this plan lists only the trials; the test runs follow the selection, and need as much memory"
+        )
     if settings.scheduler:
         context.reporter.say("note: this plan is for one worker with the accelerators below")
     context = context.place_shard(path)
@@ -100,7 +103,7 @@ def _estimate_for_gpus(run: SweepRun, job: _MeasuringJob) -> Estimate:
         def divide(total: float) -> int:
             return round(estimate.replicated + (total - estimate.replicated) / gpus)
 
-        place = "on a GPU" if gpus == 1 else f"on each of {gpus} GPUs"
+        place = "available on a GPU" if gpus == 1 else f"available on each of {gpus} GPUs"
         capacity.check_fits(divide(needed), memory, place, capacity.suggest_smaller_run(experiment.simulation))
     round_memory = estimate.state_bytes + temporaries // gpus
     return estimate._replace(accelerators=gpus, memory=divide(estimate.memory), round_memory=round_memory)
@@ -126,9 +129,24 @@ def _plan_programs(
         pool.layout = Layout(are_cores=False)
         measure = measure_for_gpus  # type: ignore[assignment]
     programs = group_programs(store.distinct, store, pool, context.reporter, measure)
+    if unchecked := _select_further_values(store.distinct, {program.name for program in programs}):
+        collections.deque(measure(unchecked, context.reporter.say), maxlen=0)
     restore_batches(programs, store.inventory, settings.runs_at_once, context.reporter.warn)
     division = shard.divide(programs, store.inventory.list_finished(), store.inventory.read_division())
     return allocate_programs(programs, store, pool, settings.runs_at_once), division.runs
+
+
+def _select_further_values(runs: Sequence[SweepRun], built: Collection[str]) -> list[SweepRun]:
+    """Choose the runs to build besides those named `built`, so that each value is checked with its most devices."""
+    checked: set[tuple[str, Any]] = set()
+    selected = []
+    for run in sorted(runs, key=lambda run: (-run.settings.devices, run.name not in built)):
+        ignored = {"seed", "devices", *run.grid.formulas}
+        values = {item for item in run.values.items() if item[0] not in ignored}
+        if not values <= checked and run.name not in built:
+            selected.append(run)
+        checked |= values
+    return selected
 
 
 class _Batch(NamedTuple):
@@ -208,13 +226,17 @@ def _join_ranges(numbers: Collection[int]) -> str:
 
 
 def _sum_requirements(programs: Sequence[_Program], accelerators: int, model_megabytes: int) -> dict[Any, int]:
-    """Return the peak bytes of a shard's host, of an accelerator and of the folder, for the unfinished batches."""
+    """Return the peak bytes of a shard's host, of an accelerator and of the folder, for the unfinished batches.
+
+    If all are finished, all count, because the test runs of a selection may follow.
+    """
+    is_finished = all(sized.finished == len(sized.batch.runs) for program in programs for sized in program.batches)
     by_shard: dict[int, list[Memory]] = {}
     results = 0
     for program in programs:
         results += sum(estimate_result_bytes(run, program.estimate, model_megabytes) for run in program.runs)
         for sized in program.batches:
-            if sized.finished < len(sized.batch.runs):
+            if is_finished or sized.finished < len(sized.batch.runs):
                 by_shard.setdefault(sized.shard, []).append(sized.memory)
     peaks = [select_largest(batches, accelerators) for batches in by_shard.values()]
     hosts = [max(batch.process for batch in active) + sum(batch.host for batch in active) for active in peaks]
@@ -224,6 +246,7 @@ def _sum_requirements(programs: Sequence[_Program], accelerators: int, model_meg
         "accelerator_bytes": round(max((x.accelerator for batches in by_shard.values() for x in batches), default=0)),
         "result_bytes": results,
         "checkpoint_bytes": checkpoints,
+        "busy_shards": len(by_shard),
     }
 
 
@@ -244,14 +267,16 @@ def _describe_totals(table: pd.DataFrame, pool: Pool, settings: SweepSettings, s
         f"{table['finished'].sum():,} done already",
         f"hardware   {hardware}{f', for each of {shards:,} shards' if shards > 1 else ''}",
     ]
-    if host := totals["host_bytes"]:
-        request = math.ceil(_MARGIN * host / 1e9)
-        lines.append(f"memory     request {request:,} GB per process; the host's peak is about {format_bytes(host)}")
+    if idle := shards - totals["busy_shards"]:
+        lines.append(f"           {idle:,} of the shards would have no run to execute")
+    host = totals["host_bytes"]
+    request = math.ceil(_MARGIN * host / 1e9)
+    lines.append(f"memory     request {request:,} GB per process; the host's peak is about {format_bytes(host)}")
     if accelerator := totals["accelerator_bytes"]:
         lines.append(f"           the largest batch takes about {format_bytes(accelerator)} of each accelerator")
     results, checkpoints = totals["result_bytes"], totals["checkpoint_bytes"]
     lines.append(
-        f"disk       request {format_bytes(results + checkpoints)}: {format_bytes(results)} for results, and "
-        f"{format_bytes(checkpoints)} for the checkpoints of active runs"
+        f"disk       request {math.ceil((results + checkpoints) / 1e9):,} GB; results take {format_bytes(results)}, "
+        f"and the checkpoints of active runs {format_bytes(checkpoints)}"
     )
     return "\n".join([*lines, "this was a dry run, so nothing was trained or written"])

@@ -127,7 +127,7 @@ class SweepSettings:
     gpus: int = _sweep(
         0, "Number of GPUs of each process for which --dry_run plans; by default, it plans for this machine.", minimum=0
     )
-    gpu_gigabytes: float = _sweep(0.0, "Memory of each of the --gpus, in GB of 10⁹ bytes.", minimum=0, maximum=1e6)
+    gpu_gigabytes: float = _sweep(0.0, "Memory of each of the --gpus, in GB of 10⁹ bytes.", minimum=0, maximum=2000)
     checkpoint_minutes: float = _sweep(
         Settings.checkpoint_minutes,
         "Minutes after which each active run writes its next checkpoint; with 0, only a signal makes it write one.",
@@ -145,10 +145,10 @@ class SweepSettings:
         for name, field in builtin_fields(self).items():
             if field.minimum is not None:
                 field.check(getattr(self, name))
-        if (self.gpus or self.gpu_gigabytes) and not (self.dry_run and self.gpus and self.gpu_gigabytes):
-            raise InputError(
-                "--gpus and --gpu_gigabytes together describe the machine for --dry_run; a real sweep finds its GPUs"
-            )
+        if (self.gpus or self.gpu_gigabytes) and not self.dry_run:
+            raise InputError("--gpus and --gpu_gigabytes need --dry_run, because a real sweep finds its own GPUs")
+        if bool(self.gpus) != bool(self.gpu_gigabytes):
+            raise InputError("give both the number of GPUs and the memory of one, as in --gpus=4 --gpu_gigabytes=80")
         if self.all_accelerators and self.runs_at_once > 1:
             raise InputError("with --all_accelerators, runs are trained one at a time; leave out --runs_at_once")
 

@@ -10,10 +10,10 @@ from ddjax.sweeps.batches import RunBatch, count_datasets
 from ddjax.sweeps.estimates import Estimate
 from ddjax.sweeps.plan import SweepRun
 
-_PROCESS = 480 * 10**6  # Python, JAX, and the compilation of a small model
+_PROCESS = 540 * 10**6  # Python, JAX, and the compilation of a small model
 _ACCELERATOR_LIBRARIES = 2 * 10**9  # a guess
 _KERNEL_BUFFERS = 300 * 10**6  # of the convolutions on a CPU
-_FRAGMENTATION = 1 / 3  # of the state; XLA's aligned allocations in loops over devices leave holes in glibc's heap
+_FRAGMENTATION = 0.4  # of the state; XLA's aligned allocations in loops over devices leave holes in glibc's heap
 _DEVICE_RECORDS = 1500  # bytes of a device's counts and rows, as Python objects
 _RUN_FILES, _ROW, _DEVICE_ROW = 45_000, 1000, 60  # bytes on disk of a run, an evaluation, and a device's scores
 

@@ -70,7 +70,7 @@ class FolderWriter(RowWriter):
 
     def on_end(self, run: RunState) -> None:
         """Add the measurements that were taken after the last round to the run's tables and summary."""
-        if run.evaluation.measured and jax.process_index() == 0:
+        if (run.evaluation.measured or run.experiment.record.eval_all_at_end) and jax.process_index() == 0:
             self._folder.replace_last(run.rows[-1], result_rows.device_rows(run.experiment, run.evaluation))
             for name, text in records.measurement_tables(run.experiment, run.evaluation).items():
                 write_atomically(self._folder.path / name, text)

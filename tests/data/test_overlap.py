@@ -92,7 +92,7 @@ def test_the_refusal_for_too_few_examples_names_the_partition(settings):
         ({"audit": True, "private_test": 0.5}, "cannot tell members"),
         ({"feature_shift": "noise:0.5"}, "feature_shift cannot"),
         ({"byzantine": "label_flip:0.25"}, "poison the honest"),
-        ({"examples_per_device": 0}, "set --examples_per_device"),
+        ({"examples_per_device": 0}, "needs --examples_per_device"),
     ],
 )
 def test_what_needs_examples_of_one_device_is_refused(settings, words):

@@ -3,6 +3,7 @@
 import itertools
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import ddjax
@@ -67,6 +68,21 @@ def test_a_sweep_draws_a_sample_for_each_seed_and_its_report_says_so(tmp_path):
     report = ddjax.report(results)
     assert "random sample of 4; the standard error" in report.markdown()
     assert "sample's worst device" in report.markdown(metric="worst_device").lower()
+
+
+def test_the_files_of_a_run_end_with_the_scores_of_all_devices(tmp_path):
+    ddjax.train(**RUN, algorithm="local", eval_devices=3, eval_all_at_end=True, output_dir=tmp_path, verbose=False)
+    assert pd.read_csv(tmp_path / "metrics.csv")["evaluated_devices"].tolist() == [3, 3, 12]
+    assert pd.read_csv(tmp_path / "devices.csv").groupby("round")["accuracy"].count().tolist() == [3, 3, 12]
+    assert "sample" not in ddjax.report(tmp_path).markdown(metric="worst_device")
+
+
+@SECOND_TIER
+def test_the_runs_of_a_batch_end_with_the_scores_of_all_devices():
+    settings = RUN | {"algorithm": "dsgd", "learning_rate": [0.1, 0.3], "runs_at_once": 2, "verbose": False}
+    full, sampled = (ddjax.sweep(**settings, **extra) for extra in ({}, {"eval_devices": 3, "eval_all_at_end": True}))
+    columns = ["accuracy_mean", "accuracy_min"]
+    np.testing.assert_allclose(sampled.query("round == 6")[columns], full.query("round == 6")[columns], atol=1e-6)
 
 
 def test_a_sample_of_one_device_is_refused():

@@ -79,6 +79,13 @@ def test_a_graph_is_checked_even_if_its_program_is_not_built(built):
 
 
 @SECOND_TIER
+def test_every_value_is_checked_even_if_runs_share_a_program():
+    partitions = ["overlapping_dirichlet", "dirichlet"]
+    with pytest.raises(InputError, match=r"partition=dirichlet.*too few"):
+        ddjax.sweep(**SMALL, devices=[8, 2000], partition=partitions, examples_per_device=20, dry_run=True)
+
+
+@SECOND_TIER
 def test_named_gpus_decide_the_width_of_batches_and_whether_a_run_is_spread():
     settings = SMALL | {"algorithm": "distillation", "devices": 512, "seeds": 40, "dry_run": True}
     large, small = (ddjax.sweep(**settings, gpus=1, gpu_gigabytes=size).iloc[0] for size in (80, 1))
@@ -88,11 +95,11 @@ def test_named_gpus_decide_the_width_of_batches_and_whether_a_run_is_spread():
     assert large["run_bytes"] > tables
     spread = ddjax.sweep(**settings, gpus=8, gpu_gigabytes=0.9 * tables / 1e9).iloc[0]
     assert spread["accelerators"] == 8
-    with pytest.raises(InputError, match=r"needs at least .* is on a GPU; .* reference_size"):
+    with pytest.raises(InputError, match=r"needs at least .* is available on a GPU; .* reference_size"):
         ddjax.sweep(**settings, gpus=1, gpu_gigabytes=0.9 * tables / 1e9)
 
 
 @pytest.mark.parametrize("settings", [{"gpus": 2, "gpu_gigabytes": 80}, {"dry_run": True, "gpus": 2}])
 def test_gpus_are_named_completely_and_only_for_a_dry_run(settings):
-    with pytest.raises(InputError, match="together describe the machine"):
+    with pytest.raises(InputError, match=r"need dry_run|give both"):
         ddjax.sweep(**SMALL, **settings)

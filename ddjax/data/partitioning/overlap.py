@@ -37,7 +37,8 @@ def has_overlap(partition: str) -> bool:
 
 def suggest_overlap(is_by_label: bool) -> str:
     """Return the flags that fill any number of devices, as the remedy of a refusal."""
-    return f"let devices share examples with --partition=overlapping_{'dirichlet' if is_by_label else 'iid'}"
+    partition = "overlapping_dirichlet" if is_by_label else "overlapping_iid"
+    return f"let devices share examples with --partition={partition} and --examples_per_device"
 
 
 def check_overlap(options: SplitOptions) -> None:

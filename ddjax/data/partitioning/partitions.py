@@ -352,17 +352,18 @@ def apply_partition(
         raise InputError(f"partition {name!r} needs the owners of examples, not their labels; use make_problem")
     if index_file(name):
         raise InputError(f"partition {name!r} counts all training examples of a dataset; use make_problem")
+    alternatives = "overlapping_iid" if entry.overlaps else "iid, quantity or natural"
     if entry.by_label and labels.ndim > 1 and labels.dtype.kind != "f":
-        raise InputError(f"partition {name!r} needs one class label for each example; use iid, quantity or natural")
+        raise InputError(f"partition {name!r} needs one class label for each example; use {alternatives}")
     if entry.by_label and labels.dtype.kind == "f":
         raise InputError(
-            f"partition {name!r} needs labels, but this dataset has numbers to predict; use iid, quantity or natural"
+            f"partition {name!r} needs labels, but this dataset has numbers to predict; use {alternatives}"
         )
     total = examples_per_device * devices or len(labels)
     remedy = overlap.suggest_overlap(entry.by_label)
     if entry.overlaps:
         if examples_per_device < 1:
-            raise InputError(f"partition {name!r} needs the number of draws; set --examples_per_device")
+            raise InputError(f"partition {name!r} needs --examples_per_device, the number that each device draws")
     elif len(labels) < devices:
         raise InputError(
             f"{len(labels)} private examples are too few for {devices} devices; "

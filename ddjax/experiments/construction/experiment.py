@@ -198,14 +198,17 @@ class Experiment(NamedTuple):
             snapshot, last = step
             yield snapshot, self.measure(snapshot.state, last) if measure and last.round == settings.rounds else last
 
-    def measure(self, state: Any, last: Evaluation) -> Evaluation:
-        """Take the enabled post-training measurements, such as `audit`, and add them to the evaluation `last`.
-
-        With `eval_all_at_end`, the scores of all devices first replace those of a sample.
-        """
+    def complete_sample(self, state: Any, last: Evaluation) -> Evaluation:
+        """With `eval_all_at_end`, replace a sample's scores in the final evaluation by those of all devices."""
+        if not self.record.eval_all_at_end or last.sampling_error is None:
+            return last
         with execution.precision_scope(self.record), _advise_on_divergence(self.record):
-            if self.record.eval_all_at_end and last.sampling_error is not None:
-                last = evaluate_all_devices(self.simulation, state, last)
+            return evaluate_all_devices(self.simulation, state, last)
+
+    def measure(self, state: Any, last: Evaluation) -> Evaluation:
+        """Take the enabled post-training measurements, such as `audit`, and add them to the evaluation `last`."""
+        last = self.complete_sample(state, last)
+        with execution.precision_scope(self.record), _advise_on_divergence(self.record):
             measured = {choice.spec: choice.build(self, state, last) for choice in enabled_measurements(self.record)}
         return last._replace(measured=measured)
 
