@@ -12,7 +12,7 @@ from ddjax.sweeps.plan import SweepRun
 
 _PROCESS = 540 * 10**6  # Python, JAX, and the compilation of a small model
 _ACCELERATOR_LIBRARIES = 2 * 10**9  # a guess
-_KERNEL_BUFFERS = 300 * 10**6  # of the convolutions on a CPU
+_KERNEL_BUFFERS, _BUFFERED_DEVICES = 15 * 10**6, 32  # per device with convolutions on a CPU, for at most so many
 _FRAGMENTATION = 0.4  # of the state; XLA's aligned allocations in loops over devices leave holes in glibc's heap
 _DEVICE_RECORDS = 1500  # bytes of a device's counts and rows, as Python objects
 _RUN_FILES, _ROW, _DEVICE_ROW = 45_000, 1000, 60  # bytes on disk of a run, an evaluation, and a device's scores
@@ -52,10 +52,11 @@ def estimate_memory(batch: RunBatch, estimate: Estimate, compiled_share: float) 
     if not estimate.is_spread:
         arrays += (batch.accelerators - 1) * estimate.replicated
     checkpoint = batch.width * estimate.state_bytes
-    records = len(batch.runs) * batch.runs[0].settings.devices * _DEVICE_RECORDS
+    devices = batch.runs[0].settings.devices
+    records = len(batch.runs) * devices * _DEVICE_RECORDS
     process = _PROCESS + estimate.dataset_bytes
     if not estimate.accelerator_memory:
-        buffers = _KERNEL_BUFFERS if estimate.calls_kernels else 0
+        buffers = _KERNEL_BUFFERS * min(devices, _BUFFERED_DEVICES) if estimate.calls_kernels else 0
         host = arrays + buffers + _FRAGMENTATION * checkpoint + records
         return Memory(process, host, 0, batch.accelerators, checkpoint)
     share = arrays if estimate.is_spread else arrays / batch.accelerators
