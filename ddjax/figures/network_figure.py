@@ -351,7 +351,7 @@ def _describe_links(run: NetworkRecord) -> str:
     """Return the caption about the links: their number and traffic, or the reason why they are not drawn."""
     pairs, bytes, _ = merge_directions(run.links)
     if len(run.models) > DRAWN_DEVICES:
-        return f"one square per device, row by row; links are drawn for up to {DRAWN_DEVICES} devices"
+        return f"one square per scored device, row by row; links are drawn for up to {DRAWN_DEVICES} devices"
     if not run.ended:
         return "links are not drawn, because they are known only at the end of a run"
     if not len(pairs):

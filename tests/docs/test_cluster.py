@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.second_tier("cluster"),
     pytest.mark.skipif("DDJAX_TEST_CLUSTER" not in os.environ, reason="it needs the cluster of .ci/with_cluster"),
 ]
-GPUS, ARRAY, STATUS, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "bash")
+_, GPUS, ARRAY, STATUS, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "bash")
 # While the file `slow` exists, a run takes minutes, and leaves a file that names its process.
 SLOW = """
 import os, pathlib, time
@@ -85,7 +85,7 @@ def _folder(tmp_path_factory):
         patch.setenv("XDG_CACHE_HOME", str(disk / "cache"))
         patch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
         patch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "True")
-        flags, _ = blocks(ROOT / "docs/clusters.md", "text")
+        flags, *_ = blocks(ROOT / "docs/clusters.md", "text")
         Path("counts.flags").write_text(flags + SWEEP.replace(" ", "\n"), "utf-8")
         Path("slow.py").write_text(SLOW, "utf-8")
         for block in filter(file_name, blocks(ROOT / "docs/experiments.md", "python")):
