@@ -17,7 +17,9 @@ from ddjax.errors import InputError
 from ddjax.networks import build_topology
 
 LABELS = np.random.default_rng(0).integers(0, 10, 1000)
-BY_LABELS = [entry.name for entry in PARTITIONS.entries() if not entry.by_owner and entry.name != "indices"]
+BY_LABELS = [
+    entry.name for entry in PARTITIONS.entries() if not (entry.by_owner or entry.overlaps or entry.name == "indices")
+]
 
 
 @pytest.mark.parametrize("devices", [1, 7, 300])

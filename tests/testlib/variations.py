@@ -311,6 +311,7 @@ def describe_run(experiment):
     yield "reference", simulation.count_reference_bytes(start)
     yield "time", jax.tree.map(_describe_array, simulation.timing)
     yield "measurements", [choice.spec for choice in enabled_measurements(settings)]
+    yield "last evaluation", settings.eval_all_at_end and "device_sample" in experiment.algorithm.extras
     with jax.enable_x64(settings.precision == "float64"), jax.set_mesh(simulation.mesh):
         start = _describe_program(simulation._init._jitted.trace(key, *inputs).jaxpr, (key, *inputs))
         scores = _describe_program(jax.jit(evaluate).trace(state, *inputs).jaxpr, (state, *inputs))
