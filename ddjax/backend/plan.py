@@ -17,7 +17,7 @@ from jax.sharding import Mesh
 from ddjax.backend.accelerators import accelerator_memory_limit, current_accelerator, obtainable_accelerator_memory
 from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.footprint import unpadded_bytes
-from ddjax.backend.hardware import Hardware, Options, find_hardware
+from ddjax.backend.hardware import HARDWARE, Hardware, Options, find_hardware
 from ddjax.backend.host import available_cores, read_xla_flags
 from ddjax.backend.purposes import is_tracing_for
 
@@ -222,6 +222,11 @@ def make_plan(hardware: Hardware, memory: int, period: int = 0, shapes: RoundSha
         once_options=_defer_to_user(options.once),
         trivial_options=_defer_to_user({**options.evaluation, **options.trivial}),
     )
+
+
+def make_gpu_plan(memory: int) -> ExecutionPlan:
+    """Make the plan for a GPU with so many bytes, which this machine need not have."""
+    return make_plan(HARDWARE["gpu"], memory)
 
 
 def add_cuda_graph(plan: ExecutionPlan) -> ExecutionPlan:

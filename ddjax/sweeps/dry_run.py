@@ -10,8 +10,7 @@ import pandas as pd
 
 from ddjax.backend import sharding
 from ddjax.backend.accelerators import current_accelerator
-from ddjax.backend.hardware import HARDWARE
-from ddjax.backend.plan import UNDERESTIMATE, make_plan
+from ddjax.backend.plan import UNDERESTIMATE, make_gpu_plan
 from ddjax.backend.waits import waiting_for
 from ddjax.experiments.construction import capacity, execution, inputs
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
@@ -93,7 +92,7 @@ def _estimate_for_gpus(run: SweepRun, job: _MeasuringJob) -> Estimate:
     memory = round(settings.gpu_gigabytes * 1e9)
     mesh = sharding.make_device_mesh([current_accelerator()])
     with blaming(run.grid.name), blaming(f"run {run.label}"), execution.precision_scope(run.settings):
-        experiment = build_experiment(run.settings, mesh, plan=make_plan(HARDWARE["gpu"], memory))
+        experiment = build_experiment(run.settings, mesh, plan=make_gpu_plan(memory))
         estimate = estimate_experiment(experiment)._replace(accelerator_memory=memory, free_memory=memory)
         estimate = job.describe(run, experiment, estimate)
         temporaries = estimate.round_memory - estimate.state_bytes
