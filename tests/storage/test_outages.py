@@ -47,7 +47,7 @@ SMALL |= {"eval_every": 2, "verbose": False}
 def bucket(tmp_path, monkeypatch):
     for module in (runner, batch_runner):
         monkeypatch.setattr(module, "adapt_pace", lambda rounds, seconds, block: 1)
-    monkeypatch.setattr("ddjax.sweeps.frontier.draw_frontier", lambda results, metric: {})
+    monkeypatch.setattr("ddjax.sweeps.frontier.draw_frontier", lambda results, metric, is_sampled: {})
     return Bucket(monkeypatch, tmp_path)
 
 
