@@ -141,6 +141,8 @@ def _find_idle_settings(entry: AlgorithmEntry, settings: Settings, names: set[st
             idle.append(name)
     if settings.reference_dataset == "none" and needs_reference(entry, settings):
         idle.append("reference_dataset")
+    if "pooled" in entry.traits:  # one model leaves nothing to sample
+        idle += ["eval_devices", "eval_all_at_end"]
     if not _may_send_reference(entry):
         idle.append("reference_bits")
     if not _may_soften_decisions(entry):
