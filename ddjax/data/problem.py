@@ -436,7 +436,11 @@ def _check_privacy(options: SplitOptions, dataset: Dataset, unlisted: int) -> No
 
 def _find_copies(dataset: Dataset, options: SplitOptions) -> np.ndarray | None:
     """Return the result of `find_copies` that all draws from the training examples obey."""
-    ignored_by = PRIVACY if options.privacy else "--audit" if options.audit else ""
+    ignored_by = ""
+    if options.privacy:
+        ignored_by = PRIVACY
+    elif options.audit:
+        ignored_by = "--audit"
     return find_copies([dataset.x_train], dataset.y_train, ignored_by)
 
 

@@ -262,7 +262,8 @@ def data_lines(experiment: Experiment) -> list[str]:
     )
     lines.append(f"partition  {describe_partition(examples['partition'], experiment.record.dirichlet_alpha)}")
     if "private_draws" in examples:
-        draws, distinct = examples["private_draws"], examples["private_distinct"]
+        draws = examples["private_draws"]
+        distinct = examples["private_distinct"]
         lines.append(
             f"overlap    {draws:,} draws of {distinct:,} different examples; each was drawn {draws / distinct:,.1f} "
             "times on average"
@@ -499,7 +500,8 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     if (extra := last.further_scores.get(f"{last.metric}_extra")) is not None:
         scores["extra test"] = drop_nan(extra)
     width = max(14, *(len(name) + 1 for name in (*scores, *last.seconds)))
-    lines = [f"{'':{width}}{'mean':>9}{'worst':>9}{'best':>9}{'std':>9}"]
+    worst_heading = "worst" if last.sampling_error is None else "worst*"
+    lines = [f"{'':{width}}{'mean':>9}{worst_heading:>9}{'best':>9}{'std':>9}"]
     for name, score in scores.items():
         metric, worst, best = (name, "min", "max") if name in further else (last.metric, task.worst, task.best)
         if name in own_scores and not directions.get(name, True):
@@ -526,7 +528,6 @@ def describe_results(experiment: Experiment, last: Evaluation, summary: dict, mo
     if last.sampling_error is not None:
         size = len(drop_nan(last.score))
         lines.insert(0, f"scores of a random sample of {size:,} of the {len(last.score):,} devices")
-        lines[1] = lines[1].replace(f"{'worst':>9}", f"{'worst*':>9}")
         note = f"standard error of the mean {last.metric} on the common set; * is the sample's worst"
         rows.insert(0, ("sampling error", f"{last.sampling_error:.2g}", note))
     if last.private_score is not None:

@@ -1,6 +1,5 @@
 """The dry run of a sweep, which plans it with the functions that a real sweep uses, but trains and writes nothing."""
 
-import collections
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -78,7 +77,7 @@ class _MeasuringJob(TrainingJob):
         dataset = inputs.load_device_dataset(run.settings)
         arrays = [x for x in (dataset.x_train, dataset.x_test) if isinstance(x, np.ndarray)]
         estimate = estimate._replace(dataset_bytes=sum(x.nbytes for x in arrays))
-        temporaries = estimate.round_memory - estimate.state_bytes
+        temporaries = estimate.temporary_bytes
         is_tight = 0 < estimate.accelerator_memory < UNDERESTIMATE * estimate.memory
         if not is_tight and (run.name not in self.largest or temporaries < _WORTH_COMPILING):
             return estimate
@@ -95,7 +94,7 @@ def _estimate_for_gpus(run: SweepRun, job: _MeasuringJob) -> Estimate:
         experiment = build_experiment(run.settings, mesh, plan=make_gpu_plan(memory))
         estimate = estimate_experiment(experiment)._replace(accelerator_memory=memory, free_memory=memory)
         estimate = job.describe(run, experiment, estimate)
-        temporaries = estimate.round_memory - estimate.state_bytes
+        temporaries = estimate.temporary_bytes
         needed = estimate.memory - (1 - (estimate.compiled_share or 1)) * temporaries
         gpus = settings.gpus if settings.all_accelerators or needed > memory else 1
 
@@ -129,7 +128,7 @@ def _plan_programs(
         measure = measure_for_gpus  # type: ignore[assignment]
     programs = group_programs(store.distinct, store, pool, context.reporter, measure)
     if unchecked := _select_further_values(store.distinct, {program.name for program in programs}):
-        collections.deque(measure(unchecked, context.reporter.say), maxlen=0)
+        list(measure(unchecked, context.reporter.say))  # only for its refusals
     restore_batches(programs, store.inventory, settings.runs_at_once, context.reporter.warn)
     division = shard.divide(programs, store.inventory.list_finished(), store.inventory.read_division())
     return allocate_programs(programs, store, pool, settings.runs_at_once), division.runs
@@ -168,7 +167,7 @@ class _Program(NamedTuple):
 def _size_programs(
     queues: Sequence[EstimatedQueue], finished: Collection[str], shards: Mapping[str, int]
 ) -> list[_Program]:
-    """Estimate the memory of all batches; a family's largest compiled program speaks for its smaller ones."""
+    """Estimate the memory of all batches; smaller runs get the `compiled_share` of their family's largest."""
     shares = {}
     for queue in sorted(queues, key=lambda queue: queue.cells[0].runs[0].settings.devices):
         if queue.estimate.compiled_share is not None:
@@ -273,7 +272,8 @@ def _describe_totals(table: pd.DataFrame, pool: Pool, settings: SweepSettings, s
     lines.append(f"memory     request {request:,} GB per process; the host's peak is about {format_bytes(host)}")
     if accelerator := totals["accelerator_bytes"]:
         lines.append(f"           the largest batch takes about {format_bytes(accelerator)} of each accelerator")
-    results, checkpoints = totals["result_bytes"], totals["checkpoint_bytes"]
+    results = totals["result_bytes"]
+    checkpoints = totals["checkpoint_bytes"]
     lines.append(
         f"disk       request {math.ceil((results + checkpoints) / 1e9):,} GB; results take {format_bytes(results)}, "
         f"and the checkpoints of active runs {format_bytes(checkpoints)}"

@@ -96,6 +96,11 @@ class Estimate(NamedTuple):
     calls_kernels: bool = False
 
     @property
+    def temporary_bytes(self) -> int:
+        """Bytes of the arrays that a round creates, as estimated from their shapes."""
+        return self.round_memory - self.state_bytes
+
+    @property
     def is_spread(self) -> bool:
         """Whether the run uses several accelerators, and so has its process to itself."""
         return self.accelerators > 1

@@ -49,7 +49,7 @@ def find_neighbors(firsts: Sequence[SweepRun]) -> dict[str, Neighbors]:
 
 
 def interpolate_estimate(run: SweepRun, neighbors: Neighbors, lower: Estimate, upper: Estimate) -> Estimate:
-    """Estimate a run from the estimates of its neighbours; what is no amount comes from the larger one."""
+    """Interpolate a run's costs between its neighbours; the other fields are those of the larger one."""
     fewest, most = (neighbor.settings.devices for neighbor in neighbors)
     share = (run.settings.devices - fewest) / (most - fewest)
 

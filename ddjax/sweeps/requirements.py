@@ -12,10 +12,13 @@ from ddjax.sweeps.plan import SweepRun
 
 _PROCESS = 540 * 10**6  # Python, JAX, and the compilation of a small model
 _ACCELERATOR_LIBRARIES = 2 * 10**9  # a guess
-_KERNEL_BUFFERS, _BUFFERED_DEVICES = 15 * 10**6, 32  # per device with convolutions on a CPU, for at most so many
+_KERNEL_BUFFERS = 15 * 10**6  # per device with convolutions on a CPU
+_BUFFERED_DEVICES = 32  # beyond which these buffers stop growing
 _FRAGMENTATION = 0.4  # of the state; XLA's aligned allocations in loops over devices leave holes in glibc's heap
 _DEVICE_RECORDS = 1500  # bytes of a device's counts and rows, as Python objects
-_RUN_FILES, _ROW, _DEVICE_ROW = 45_000, 1000, 60  # bytes on disk of a run, an evaluation, and a device's scores
+_RUN_FILES = 45_000  # bytes on disk
+_ROW = 1000  # bytes on disk of an evaluation
+_DEVICE_ROW = 60  # bytes on disk of a device's scores
 
 
 class Memory(NamedTuple):
@@ -43,7 +46,7 @@ class Memory(NamedTuple):
 
 def estimate_memory(batch: RunBatch, estimate: Estimate, compiled_share: float) -> Memory:
     """Estimate the memory of a batch; `compiled_share` is as in `Estimate`."""
-    temporaries = estimate.round_memory - estimate.state_bytes
+    temporaries = estimate.temporary_bytes
     state = estimate.state_bytes
     if estimate.is_spread and estimate.accelerator_memory:
         state //= estimate.accelerators
