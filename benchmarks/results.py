@@ -25,7 +25,7 @@ from students import (
     students_on_cnns,
     students_on_resnets,
 )
-from traffic import equal_traffic, proxy_traffic
+from traffic import equal_traffic, mixed_traffic, proxy_traffic
 
 from ddjax.settings.titles import algorithm_title
 
@@ -76,7 +76,7 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, logits_against_dsgd, equal_traffic, proxy_traffic, few_bits),
+        *(rivals, logits_against_dsgd, equal_traffic, mixed_traffic, proxy_traffic, few_bits),
         *(students_on_cnns, students_on_resnets),
         *(without_reference, without_tuning, different_encoders),
         *(asynchronous_server, consensus_rules),

@@ -236,10 +236,11 @@ def select_trials(models: str, name: str) -> Iterator[tuple[float, float, Choice
         yield budget, validate(best), best
 
 
-def run_selected() -> pd.DataFrame:
+def run_selected(problems: Sequence[str]) -> pd.DataFrame:
     """Test the best trial of each problem, algorithm and budget with several seeds."""
     tables = []
-    for problem, (models, names) in PROBLEMS.items():
+    for problem in problems:
+        models, names = PROBLEMS[problem]
         for name in names:
             for budget, validation, settings in select_trials(models, name):
                 results = run_final(models, settings, seeds=SEEDS)
@@ -260,12 +261,26 @@ def list_rows(results: pd.DataFrame, problem: str) -> list[list[str]]:
     return [[f"**{problem}**", *[""] * len(BUDGETS)], *cells.values()]
 
 
+def renew_table(table: str) -> None:
+    """Measure all rows of one of the `TABLES`, except those of the proxy, which it keeps."""
+    results = run_selected(TABLES[table])
+    earlier = read_problems()
+    rows = []
+    for problem in TABLES[table]:
+        rows += list_rows(results, problem)
+        if PROXY in earlier[problem]:
+            rows.append([PROXY, *earlier[problem][PROXY]])
+    write_table(table, HEAD, rows)
+
+
 def equal_traffic() -> None:
-    """Tabulate equal and different architectures."""
-    results = run_selected()
-    for table, problems in TABLES.items():
-        write_table(table, HEAD, [row for problem in problems for row in list_rows(results, problem)])
-    proxy_traffic()
+    """Tabulate equal architectures."""
+    renew_table("equal traffic")
+
+
+def mixed_traffic() -> None:
+    """Tabulate different architectures."""
+    renew_table("mixed traffic")
 
 
 def read_problems() -> dict[str, dict[str, list[str]]]:
