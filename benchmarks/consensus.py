@@ -54,8 +54,8 @@ def few_bits() -> None:
         },
     }
     algorithms = {
-        "`gradient`": {"consensus": "gradient"},
-        "`gradient` at a server": {"consensus": "gradient", "mixing": "server"},
+        "`gradient`": {"consensus": "gradient", "draws_per_example": 0},
+        "`gradient` at a server": {"consensus": "gradient", "draws_per_example": 0, "mixing": "server"},
         "`neighbors`": {"consensus": "neighbors"},
         "`neighbors` at a server": {"consensus": "neighbors", "mixing": "server"},
         "`fresh_tracking`": {"consensus": "fresh_tracking"},
@@ -65,6 +65,8 @@ def few_bits() -> None:
     def format_losses(settings: dict) -> str:
         if "mixing" in settings:
             settings.pop("topology", None)
+        if settings.get("local_steps") == 2 and settings.get("consensus") == "gradient":
+            settings["reference_batch_size"] = 128
         results = run_once(**settings, compressor=["identity", "bits:2", "bits:1"], seeds=3, eval_every=1000)
         accuracy = final_by_seed(results, by="compressor")
         losses = (format_difference(accuracy[bits] - accuracy["identity"]) for bits in ("bits:2", "bits:1"))

@@ -45,7 +45,7 @@ TRIALS = {
     ),
     "Distillation, rule of the paper": list_trials(
         {"algorithm": "distillation", "rounds": 400, "topology": "random_regular:4", "compressor": "top_classes:3"}
-        | {"divergence": "kl", "optimizer": "adam", "reference_batch_size": 256},
+        | {"divergence": "kl", "optimizer": "adam", "reference_batch_size": 256, "draws_per_example": 0},
         learning_rate=(0.001, 0.003),
         distillation_weight=(1, 3),
     ),

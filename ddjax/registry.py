@@ -143,6 +143,15 @@ class Parameter(NamedTuple):
             raise InputError(f"setting {name!r} has bounds, but its default {self.default!r} is not a number")
 
 
+# `inspect` would take `_NO_DEFAULT` for a missing default, and then refuse the order of the arguments.
+Parameter.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
+    [
+        inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD, default=default)
+        for name, default in ({"help": inspect.Parameter.empty} | Parameter._field_defaults | {"default": ...}).items()
+    ]
+)
+
+
 class _Checked(dict):
     """Parameters that an entry has checked, and that its copies inherit."""
 

@@ -16,7 +16,6 @@ from contextvars import ContextVar
 import jax
 
 from ddjax.backend.accelerators import find_platform
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.host import available_cores, available_host_memory
 
 _MOST_THREADS = 16  # Python lowers programs too slowly to keep more threads busy
@@ -92,9 +91,9 @@ def count_compiler_threads() -> int:
     return min(available_cores() - 1, available_host_memory() // _BYTES_PER_THREAD, _MOST_THREADS)
 
 
-def use_compiler_threads(threads: CompilerThreads | None) -> contextlib.AbstractContextManager[None]:
+def use_compiler_threads(threads: CompilerThreads | None) -> contextlib.AbstractContextManager[object]:
     """Let `submit_compilation` queue its programs for these threads, instead of starting a thread for each."""
-    return set_temporarily(_THREADS, threads)
+    return _THREADS.set(threads)
 
 
 def spans_gpus(mesh: jax.sharding.Mesh) -> bool:

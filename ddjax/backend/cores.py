@@ -5,15 +5,14 @@ from contextvars import ContextVar
 
 import jax
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.host import available_cores
 
 _ONE_CORE: ContextVar[bool] = ContextVar("one_core", default=False)
 
 
-def keep_kernels_on_one_core() -> AbstractContextManager[None]:
+def keep_kernels_on_one_core() -> AbstractContextManager[object]:
     """Make programs that are compiled inside this `with` block leave the other cores to other runs."""
-    return set_temporarily(_ONE_CORE, True)
+    return _ONE_CORE.set(True)
 
 
 def count_kernel_threads() -> int:

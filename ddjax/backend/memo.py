@@ -12,8 +12,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from ddjax.backend.contexts import set_temporarily
-
 _ENTRIES = 256  # results that are kept at most, because they also hold objects whose size is unknown
 
 
@@ -103,9 +101,9 @@ _MEMO: ContextVar[Memo | None] = ContextVar("memo", default=None)
 _HANDOVER: ContextVar[_Handover | None] = ContextVar("handover", default=None)
 
 
-def share_results(memo: Memo) -> contextlib.AbstractContextManager[None]:
+def share_results(memo: Memo) -> contextlib.AbstractContextManager[object]:
     """Let `compute_once` use `memo` in this thread, inside the `with` block."""
-    return set_temporarily(_MEMO, memo)
+    return _MEMO.set(memo)
 
 
 def is_sharing() -> bool:
@@ -130,9 +128,9 @@ def compute_once[T](key: Hashable, compute: Callable[[], T]) -> T:
     return memo.recall((key, jax.enable_x64.value), compute) if memo else compute()
 
 
-def hand_over_results() -> contextlib.AbstractContextManager[None]:
+def hand_over_results() -> contextlib.AbstractContextManager[object]:
     """Let `compute_ahead` keep results for a single run, inside the `with` block."""
-    return set_temporarily(_HANDOVER, _Handover())
+    return _HANDOVER.set(_Handover())
 
 
 def compute_ahead[T](key: Hashable, compute: Callable[[], T]) -> T:

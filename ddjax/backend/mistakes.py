@@ -18,7 +18,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.eager import is_eager
 from ddjax.backend.unstable import is_literal, list_constants, list_inner_programs, open_program
 from ddjax.errors import InputError
@@ -61,7 +60,7 @@ def allow_rank_promotion() -> Iterator[None]:
     """Let ddjax's code in the `with` block broadcast between ranks, whatever `jax_numpy_rank_promotion` is."""
     mode = jax.numpy_rank_promotion.value
     users_mode = _USERS_RANK_PROMOTION.get() if mode == "allow" else mode  # blocks may be nested
-    with set_temporarily(_USERS_RANK_PROMOTION, users_mode), jax.numpy_rank_promotion("allow"):
+    with _USERS_RANK_PROMOTION.set(users_mode), jax.numpy_rank_promotion("allow"):
         yield
 
 

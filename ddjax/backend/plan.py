@@ -15,7 +15,6 @@ import jax
 from jax.sharding import Mesh
 
 from ddjax.backend.accelerators import accelerator_memory_limit, current_accelerator, obtainable_accelerator_memory
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.footprint import unpadded_bytes
 from ddjax.backend.hardware import HARDWARE, Hardware, Options, find_hardware
 from ddjax.backend.host import available_cores, read_xla_flags
@@ -264,9 +263,9 @@ def find_plannable_memory(hardware: Hardware) -> int:
 _PLAN: ContextVar[ExecutionPlan | None] = ContextVar("plan", default=None)
 
 
-def follow_plan(plan: ExecutionPlan) -> contextlib.AbstractContextManager[None]:
+def follow_plan(plan: ExecutionPlan) -> contextlib.AbstractContextManager[object]:
     """Let the code that is built or traced inside the `with` block read this plan."""
-    return set_temporarily(_PLAN, plan)
+    return _PLAN.set(plan)
 
 
 def current_plan(mesh: Mesh | None = None) -> ExecutionPlan:

@@ -5,15 +5,13 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Literal
 
-from ddjax.backend.contexts import set_temporarily
-
 _PURPOSES: ContextVar[tuple[str, ...]] = ContextVar("purposes", default=())
 
 
 @contextmanager
 def tracing_for(purpose: Literal["evaluation", "differentiation"]) -> Iterator[None]:
     """Say what the code that is traced in this `with` block is for."""
-    with set_temporarily(_PURPOSES, (*_PURPOSES.get(), purpose)):
+    with _PURPOSES.set((*_PURPOSES.get(), purpose)):
         yield
 
 

@@ -5,7 +5,6 @@ import gc
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.muting import share_between_threads
 
 Observer = Callable[[str], contextlib.AbstractContextManager]
@@ -13,12 +12,12 @@ _OBSERVER: ContextVar[Observer] = ContextVar("observer", default=contextlib.null
 _YOUNG_OBJECTS = 100_000  # allocations between two garbage collections; Python's default is 700 or 2,000
 
 
-def observe_waits(observer: Observer) -> contextlib.AbstractContextManager[None]:
+def observe_waits(observer: Observer) -> contextlib.AbstractContextManager[object]:
     """Register `observer` to be told about slow operations, such as compilation, inside this `with` block.
 
     Each `with waiting_for(activity)` block then runs inside the context manager `observer(activity)`.
     """
-    return set_temporarily(_OBSERVER, observer)
+    return _OBSERVER.set(observer)
 
 
 @contextlib.contextmanager

@@ -7,7 +7,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.stacked import fill_missing
 from ddjax.types import Device, Learner, PyTree, StepInfo
 
@@ -24,7 +23,7 @@ def with_frozen_parameters(learner: Learner, select: Callable[[PyTree], PyTree])
     """
 
     def gradient(*arguments: Any, **options: Any) -> tuple[PyTree, StepInfo]:
-        with set_temporarily(_select_trained, select):
+        with _select_trained.set(select):
             gradients, info = learner.gradient(*arguments, **options)
         return fill_missing(select(gradients), jax.tree.map(jnp.zeros_like, gradients)), info  # without DP-SGD's noise
 

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.errors import InputError, missing_file_error
 
 
@@ -51,9 +50,9 @@ class Origin(NamedTuple):
 _pinned: contextvars.ContextVar[Mapping[str, Origin]] = contextvars.ContextVar("pinned")
 
 
-def pin_origins(origins: Mapping[str, Origin]) -> contextlib.AbstractContextManager[None]:
+def pin_origins(origins: Mapping[str, Origin]) -> contextlib.AbstractContextManager[object]:
     """Inside this `with` block, load each model named in `origins` from the location and version recorded there."""
-    return set_temporarily(_pinned, origins)
+    return _pinned.set(origins)
 
 
 def find_origin(name: str) -> Origin:

@@ -11,7 +11,6 @@ import jax.numpy as jnp
 from flax import linen, nnx
 from jax import lax
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.errors import InputError
 from ddjax.models.kernels import operations as kernels
 
@@ -30,7 +29,7 @@ def weighted_examples(weight: jax.Array | None, retraces: bool = False) -> Itera
     With `retraces`, JAX uses no trace from outside this block, so that layers under `jit` or `remat` get these weights.
     """
     readers: list[None] = []
-    with set_temporarily(_WEIGHTS, (weight, readers)), _TRACES(object()) if retraces else nullcontext():
+    with _WEIGHTS.set((weight, readers)), _TRACES(object()) if retraces else nullcontext():
         yield readers
 
 

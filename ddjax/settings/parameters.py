@@ -13,7 +13,6 @@ from contextvars import ContextVar
 from typing import Any
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
-from ddjax.backend.contexts import set_temporarily
 from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.mixing import MIXERS
@@ -116,7 +115,7 @@ def replace_settings(settings: Any, values: Mapping[str, Any]) -> Any:
 @contextlib.contextmanager
 def offer_parameters(keywords: Mapping[str, Any]) -> Iterator[None]:
     """Within this `with` block, also accept the parameters of entries that the keywords pass as objects."""
-    with set_temporarily(_offered, (*_offered.get(), *_find_entries(keywords))):
+    with _offered.set((*_offered.get(), *_find_entries(keywords))):
         yield
 
 

@@ -4,14 +4,12 @@ import contextlib
 from contextvars import ContextVar
 from typing import Any
 
-from ddjax.backend.contexts import set_temporarily
-
 _RECORD: ContextVar[dict[str, Any] | None] = ContextVar("presets", default=None)
 
 
-def pin_presets(record: dict[str, Any] | None) -> contextlib.AbstractContextManager[None]:
+def pin_presets(record: dict[str, Any] | None) -> contextlib.AbstractContextManager[object]:
     """Within this `with` block, use the presets in `record`, and add to it each further preset that is used."""
-    return set_temporarily(_RECORD, record)
+    return _RECORD.set(record)
 
 
 def resolve_preset(name: str, current: Any) -> Any:

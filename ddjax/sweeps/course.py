@@ -35,7 +35,7 @@ from ddjax.storage.migration.corrections import describe_errors
 from ddjax.storage.migration.inputs import is_read_differently
 from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.migration.presets import restore_presets
-from ddjax.storage.migration.sweeps import KEPT, is_planned_by
+from ddjax.storage.migration.sweeps import is_planned_by, keeps_earlier_defaults
 from ddjax.storage.mirror import Mirror
 from ddjax.storage.records import check_prng_options, read_prng_options
 from ddjax.storage.scalars import check_tensorboard
@@ -106,7 +106,7 @@ def check_runs(cells: Sequence[SweepRun]) -> None:
 def check_comparison(runs: Sequence[SweepRun], stored: StoredPlan) -> None:
     """Refuse runs whose defaults make them unequal, unless they continue a `stored` sweep, which may be older."""
     configurations = _keep_first_seeds(runs)
-    if KEPT not in stored.content and any(run.name not in stored.runs for run in configurations):
+    if not keeps_earlier_defaults(stored.content) and any(run.name not in stored.runs for run in configurations):
         check_equal_work(select_work(run.settings.list_used().decisions) for run in configurations)
 
 

@@ -135,7 +135,7 @@ class Store:
         saved = adopt_planned_values(self._code.translate(saved), cells)
         with_defaults = migration.keep_defaults(cells, saved, plan)
         fresh = [new if run is planned else run for planned, run, new in zip(cells, with_defaults, fresh, strict=True)]
-        changes = (run.settings.decisions.items() for run in with_defaults if migration.KEPT in plan)
+        changes = (run.settings.decisions.items() for run in with_defaults if migration.keeps_earlier_defaults(plan))
         self.kept_defaults = sorted({name for items in changes for name, x in items if x.origin is Origin.STORED})
         cells = with_defaults
         # The name that this version gives to a stored run → the name under which it is stored.

@@ -231,10 +231,9 @@ def _train(
     like = caller.programs.find(settings) if caller.programs else None
     plan = find_stored_plan(saved_config(folder.path)) if folder and settings.resume else None
     experiment = build_experiment(settings, mesh, like, clock.enter, tuning_options=tuning, plan=plan)
-    is_seeded = (
-        SECRET_NOISE not in saved_config(folder.path) if folder and settings.resume else "seed" in request.present
-    )
-    if not is_seeded:
+    if not (folder and settings.resume):
+        experiment = experiment.with_default_noise()
+    elif SECRET_NOISE in saved_config(folder.path):
         experiment = experiment.with_secret_noise()
     notes = [folder.check_data(experiment.facts) if folder else "", mesh_note]
     if folder:

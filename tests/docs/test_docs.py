@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from testlib.commands import cells
 from testlib.manual import ROOT, blocks
+from testlib.reference_names import RELEASED, list_reference_names
 from testlib.samples import sample
 
 import ddjax
@@ -121,6 +122,29 @@ def test_the_reference_has_every_public_function():
     # A builder that only parses its arguments is private, and the reference shows the function that it calls.
     public = [part for part in parts if not part.__name__.startswith("_")]
     assert {part.__name__ for part in public} <= shown
+
+
+def test_the_changelog_names_all_that_has_left_the_reference_since_the_last_release():
+    newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
+    entries = [{*re.findall(r"\w+", " ".join(re.findall(r"`(.+?)`", line)))} for line in newest.splitlines()]
+    removed = {*RELEASED.read_text("utf-8").split()} - list_reference_names()
+    owners_and_names = {name: {*re.findall(r"\w+", name)[-2:]} for name in removed}
+    assert not [name for name, words in owners_and_names.items() if not any(words <= entry for entry in entries)]
+
+
+def test_the_pages_stay_within_their_numbers_of_words():
+    def count(pages):
+        return sum(len(page.read_text("utf-8").split()) for page in pages)
+
+    assert count(ROOT.glob("docs/*.md")) <= 37_000
+    assert count([*PAGES, *ROOT.glob("benchmarks/*.md"), *ROOT.glob("tests/*/*.md")]) <= 66_000
+
+
+def test_the_flag_files_that_the_manual_names_exist_and_need_no_further_flags():
+    for page in ROOT / "README.md", ROOT / "docs/results.md":
+        for name, further in re.findall(r"--flagfile=(\w+)([^`\n]*)", page.read_text("utf-8")):
+            assert name in bundled_flag_files()
+            assert {*re.findall(r"--(\w+)", further)} <= {"output_dir"}, name
 
 
 @pytest.mark.parametrize(

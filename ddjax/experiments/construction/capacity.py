@@ -14,6 +14,7 @@ from ddjax.backend.plan import UNDERESTIMATE, current_plan
 from ddjax.backend.processes import max_over_processes
 from ddjax.backend.unstable import list_constants
 from ddjax.data import Dataset, find_dataset
+from ddjax.data.references import choose_reference_size
 from ddjax.errors import InputError
 from ddjax.experiments.construction import factory, inputs
 from ddjax.experiments.construction.inputs import DeviceGroup
@@ -146,7 +147,7 @@ def check_memory_before_loading(settings: Record, topology: Topology, groups: li
 def _problem_shapes(settings: Record, sample: Dataset, examples: int, topology: Topology) -> Problem:
     """Return the array shapes of a problem with `examples` generated examples, each shaped as in `sample`."""
     devices = topology.network.devices
-    reference = settings.reference_size or min(2000, examples // 4)
+    reference = settings.reference_size or choose_reference_size(examples)
     private = settings.examples_per_device * devices or examples - reference - settings.validation_examples
     tests = settings.eval_examples or len(sample.x_test)
     counts = np.zeros(0, np.int32)

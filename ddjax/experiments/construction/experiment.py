@@ -154,6 +154,10 @@ class Experiment(NamedTuple):
         secret = broadcast_from_first_process(lambda: str(secrets.randbits(64)), self.simulation.mesh)
         return self._replace(secret=int(secret))
 
+    def with_default_noise(self) -> Experiment:
+        """Return the experiment with secret noise, unless the user has given a seed; all processes must call this."""
+        return self if self.record.get_origin("seed") in REQUESTED else self.with_secret_noise()
+
     def _make_key(self) -> jax.Array:
         if self.secret is None:
             return make_key(self.record.seed)
@@ -256,7 +260,7 @@ def build(
     with hand_over_results():
         record = decide(Sources(mark_given(values, from_file), inherited))
         experiment = build_experiment(record, mesh, like, entering, tuning_options=tuning_options)
-    return experiment if record.get_origin("seed") in REQUESTED else experiment.with_secret_noise()
+    return experiment.with_default_noise()
 
 
 def build_experiment(

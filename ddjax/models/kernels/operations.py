@@ -12,7 +12,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from ddjax.backend.contexts import set_temporarily
 from ddjax.backend.fallbacks import passes_probe
 from ddjax.backend.plan import current_plan
 from ddjax.models import convolution as products
@@ -23,9 +22,9 @@ from ddjax.types import working_dtype
 _ALLOWED: ContextVar[bool] = ContextVar("kernels", default=True)
 
 
-def allow_kernels(allowed: bool) -> contextlib.AbstractContextManager[None]:
+def allow_kernels(allowed: bool) -> contextlib.AbstractContextManager[object]:
     """Set whether the layers that are traced in this block may use the CPU kernels, unless an outer one forbids it."""
-    return set_temporarily(_ALLOWED, allowed and _ALLOWED.get())
+    return _ALLOWED.set(allowed and _ALLOWED.get())
 
 
 def explain_unavailable() -> str:

@@ -161,6 +161,11 @@ def sketch_config(plan: Mapping[str, Any], name: str) -> dict[str, Any]:
     }
 
 
+def keeps_earlier_defaults(plan: Mapping[str, Any]) -> bool:
+    """Return whether a plan comes from a release whose defaults its runs keep."""
+    return KEPT in plan
+
+
 def is_planned_by(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> bool:
     """Return whether the command of a translated plan has given these runs, whose names may differ from the stored."""
     if KEPT not in plan or len(runs) != len(plan["cells"]):
