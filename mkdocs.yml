@@ -85,7 +85,7 @@ nav:
       - Figures: figures.md
       - Batch jobs: clusters.md
       - Convergence studies: convergence.md
-      - Execution: execution.md
+      - Speed and hardware: execution.md
       - Results: results.md
       - Published experiments: published.md
   - Notebooks:

@@ -1,4 +1,4 @@
-"""The tables that compare the consensus rules of the paper's distillation.
+"""The table that compares the consensus rules of the paper's distillation.
 
 `taskset -c 0 python benchmarks/consensus.py` times `net.gather` against `net.mix`.
 """
@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 import pandas as pd
-from common import final_by_seed, format_against, format_difference, run_once, write_table
+from common import final_by_seed, format_against, run_once, write_table
 
 import ddjax
 from ddjax.experiments import build
@@ -34,48 +34,6 @@ def consensus_rules() -> None:
         scores = final_by_seed(results, "accuracy_mean" if "accuracy_mean" in results else "r2_mean", "row")
         rows.append([title, *(format_against(scores, name, "local") for name in ("local", *RULES))])
     write_table("consensus rules", ["problem", "local training", *(f"`{rule}`" for rule in RULES)], rows)
-
-
-def few_bits() -> None:
-    """Tabulate what two bits and one bit per number cost the algorithms that send predictions."""
-    images = {"dataset": "fashion_mnist", "topology": "random_regular:4", "examples_per_device": 50, "rounds": 400}
-    images |= {"validation_examples": 2000, "evaluate_on": "validation"}
-    problems = {
-        "`digits`": {"models": "linear", "devices": 16, "learning_rate": 0.2, "rounds": 600},
-        "Fashion-MNIST": images | {"models": "linear", "devices": 16, "local_steps": 2},
-        "Fashion-MNIST, MLPs": images
-        | {
-            "models": "mlp_16",
-            "devices": 32,
-            "dirichlet_alpha": 0.1,
-            "reference_size": 256,
-            "learning_rate": 0.2,
-            "image_size": 14,
-        },
-    }
-    algorithms = {
-        "`gradient`": {"consensus": "gradient", "draws_per_example": 0},
-        "`gradient` at a server": {"consensus": "gradient", "draws_per_example": 0, "mixing": "server"},
-        "`neighbors`": {"consensus": "neighbors"},
-        "`neighbors` at a server": {"consensus": "neighbors", "mixing": "server"},
-        "`fresh_tracking`": {"consensus": "fresh_tracking"},
-        "augmented distillation": {"algorithm": "augmented_distillation"},
-    }
-
-    def format_losses(settings: dict) -> str:
-        if "mixing" in settings:
-            settings.pop("topology", None)
-        if settings.get("local_steps") == 2 and settings.get("consensus") == "gradient":
-            settings["reference_batch_size"] = 128
-        results = run_once(**settings, compressor=["identity", "bits:2", "bits:1"], seeds=3, eval_every=1000)
-        accuracy = final_by_seed(results, by="compressor")
-        losses = (format_difference(accuracy[bits] - accuracy["identity"]) for bits in ("bits:2", "bits:1"))
-        return "<br>".join([f"{accuracy['identity'].mean():.3f}", *losses])
-
-    rows = [
-        [name, *(format_losses(one | settings) for one in problems.values())] for name, settings in algorithms.items()
-    ]
-    write_table("few bits", ["rule", *problems], rows)
 
 
 def time_gathering(**settings: Any) -> dict[str, float]:

@@ -6,7 +6,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from common import final_by_seed, format_against, format_megabytes, run_once, write_table
-from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.neural_network import MLPClassifier, MLPRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
@@ -16,8 +15,6 @@ import ddjax
 OWN_DATA: dict[str, dict[str, Any]] = {
     "images: Fashion-MNIST": {"dataset": "fashion_mnist", "devices": 8},
     "speech: spoken digits": {"dataset": "free_spoken_digits.npz", "devices": 8},
-    "text: CLINC150": {"dataset": "clinc150.npz", "devices": 8},
-    "text: film reviews": {"dataset": "txt_sentoken", "devices": 8},
     "a table: a9a": {"dataset": "a9a"},
     "regression: California housing": {"dataset": "california_housing.csv", "target_column": "median_house_value"},
 }
@@ -40,16 +37,12 @@ def score_scikit_learn(settings: dict[str, Any], seed: int) -> float:
     """Train scikit-learn's default MLP on all training examples, and return its accuracy or R² on the test set."""
     data = ddjax.load_dataset(settings["dataset"], seed=seed, target_column=settings.get("target_column", ""))
     y_train, y_test = data.y_train.ravel(), data.y_test.ravel()
-    if data.tokens:
-        x_train, x_test = data.raw.train, data.raw.test
-    else:
-        x_train, x_test = (x.reshape(len(x), -1) for x in (data.x_train, data.x_test))
+    x_train, x_test = (x.reshape(len(x), -1) for x in (data.x_train, data.x_test))
     if not data.has_labels:
         y_train, y_test = [(y - y_train.mean()) / y_train.std() for y in (y_train, y_test)]
-    features = TfidfVectorizer() if data.tokens else StandardScaler()
     mlp = MLPClassifier if data.has_labels else MLPRegressor
     with warnings.catch_warnings(action="ignore"):  # it may stop at its default number of epochs
-        return make_pipeline(features, mlp(random_state=seed)).fit(x_train, y_train).score(x_test, y_test)
+        return make_pipeline(StandardScaler(), mlp(random_state=seed)).fit(x_train, y_train).score(x_test, y_test)
 
 
 def compare_contenders(settings: dict[str, Any]) -> list[str]:
@@ -60,7 +53,7 @@ def compare_contenders(settings: dict[str, Any]) -> list[str]:
 
 
 def without_tuning() -> None:
-    """Run the main job on six datasets, and compare it with local training, D-SGD and scikit-learn."""
+    """Run the main job on four datasets, and compare it with local training, D-SGD and scikit-learn."""
     rows = []
     for title, settings in OWN_DATA.items():
         pooled = np.mean([score_scikit_learn(settings, seed) for seed in (1, 2, 3)])

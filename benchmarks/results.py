@@ -16,7 +16,7 @@ from common import (
     run_sweep,
     write_table,
 )
-from consensus import consensus_rules, few_bits
+from consensus import consensus_rules
 from defaults import without_tuning
 from distillation import without_reference
 from encoders import different_encoders
@@ -76,7 +76,7 @@ def differential_privacy() -> None:
 RESULTS = {
     function.__name__: function
     for function in (
-        *(rivals, logits_against_dsgd, equal_traffic, mixed_traffic, proxy_traffic, few_bits),
+        *(rivals, logits_against_dsgd, equal_traffic, mixed_traffic, proxy_traffic),
         *(students_on_cnns, students_on_resnets),
         *(without_reference, without_tuning, different_encoders),
         *(asynchronous_server, consensus_rules),
