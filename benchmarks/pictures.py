@@ -19,6 +19,7 @@ import matplotlib
 from common import DOCS, RUNS, make_panels, merge_legends, run_ddjax, run_study, run_sweep
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.text import Text
 from rivals import draw_rivals
 from traffic import TABLES, draw_architectures, draw_traffic
 
@@ -57,14 +58,21 @@ def save(figure: Figure, name: str) -> None:
     figure.savefig(DOCS / f"{name}.png", dpi=DPI)
 
 
+def draw_devices(results: object) -> None:
+    """Draw README's sweep; the legend leaves out the optimizers, which tuning has selected."""
+    figure = ddjax.plot(results, x="devices")
+    for line in figure.findobj(Line2D):
+        if line.get_linestyle() != "None" and not line.get_label().startswith("_"):  # not a bar or a grid line
+            line.set_linestyle("--" if "-SGD" in line.get_label() else "-")
+    for text in figure.findobj(Text):
+        text.set_text(text.get_text().partition(", optimizer")[0])
+    figure.savefig(DOCS / "readme_devices.png", dpi=300)
+
+
 def readme() -> None:
     """Draw README's sweep and the comparison at equal traffic; in both, dashed lines send parameters."""
     run_commands(read_blocks(ROOT / "README.md", "bash"))
-    figure = ddjax.plot(RUNS / "readme", x="devices")
-    for line in figure.findobj(Line2D):
-        if line.get_linestyle() != "None" and not line.get_label().startswith("_"):  # not a bar or a grid line
-            line.set_linestyle("--" if "SGD" in line.get_label() else "-")
-    figure.savefig(DOCS / "readme_devices.png", dpi=300)
+    draw_devices(RUNS / "readme")
     draw_architectures().savefig(DOCS / "readme_traffic.png", dpi=300)
 
 

@@ -20,10 +20,12 @@ CURVE_DEVICES = 32
 def draw_rivals() -> Figure:
     """Draw the accuracy against the number of devices, and against the traffic."""
     results = run_sweep("rivals").query("algorithm != 'local' and round == rounds")
+    results = results[~results.grid_label.str.contains("draws", na=False)]
     figure, (sizes, traffic) = make_panels(height=3.4)
     ddjax.plot(results, x="devices", ax=sizes, palette={"gossip": "gray"})
     ddjax.plot(results, x="traffic", ax=traffic, palette={"gossip": "gray"}, where={"devices": CURVE_DEVICES})
     for line in (*sizes.lines, *traffic.lines):
+        line.set_label(" ".join(line.get_label().split()).partition(", optimizer")[0])  # which tuning has selected
         if "fresh" in line.get_label():  # single points have no dashes that tell the two rules apart
             line.set_markerfacecolor("white")
     merge_legends(figure)
