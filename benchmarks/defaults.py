@@ -15,12 +15,12 @@ import ddjax
 OWN_DATA: dict[str, dict[str, Any]] = {
     "images: Fashion-MNIST": {"dataset": "fashion_mnist", "devices": 8},
     "speech: spoken digits": {"dataset": "free_spoken_digits.npz", "devices": 8},
-    "a table: a9a": {"dataset": "a9a"},
+    "a table: a9a": {"dataset": "a9a", "learning_rate": 0.05},
     "regression: California housing": {"dataset": "california_housing.csv", "target_column": "median_house_value"},
 }
 CONTENDERS: dict[str, dict[str, Any]] = {
     "local training": {"algorithm": "local"},
-    "the default": {},
+    "distillation": {"draws_per_example": 0},
     "`--recommended`": {"recommended": True},
     "D-SGD": {"algorithm": "dsgd"},
 }

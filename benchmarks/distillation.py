@@ -1,15 +1,14 @@
-"""The recipe of the small CNNs, and the comparison of algorithms that need no reference set."""
+"""The recipe of the small CNNs."""
 
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pandas as pd
-from common import final_by_seed, format_against, run_once, write_table
+from common import run_once
 from models import TinyCNN
 
 import ddjax
-from ddjax.settings.titles import algorithm_title
 
 AUGMENTED = "augmented_distillation"
 IID, SKEWED = {"partition": "iid"}, {"dirichlet_alpha": 0.1, "logit_adjustment": 1.0}
@@ -34,13 +33,3 @@ def train_cnns(**settings: Any) -> pd.DataFrame:
     write_small_cifar10()
     rounds = 50 * 1000 // 32 // settings.get("local_steps", 1)
     return run_once(**CNNS | settings, rounds=rounds, learning_rate_schedule=f"cosine:{rounds // 10}", seeds=3)
-
-
-def without_reference() -> None:
-    """Compare the algorithms that need no reference set, with their recommended settings, on local test sets."""
-    settings = {"models": "mlp:4+mlp_64_32:4", "devices": 8, "local_epochs": 1, "rounds": 60, "private_test": 0.2}
-    names = ["local", "fml", "fedtgp", "fedproto"]
-    results = run_once(**settings, algorithm=names, recommended=True, seed=20, seeds=5)
-    scores = [final_by_seed(results, column) for column in ("accuracy_private_mean", "accuracy_mean")]
-    rows = [[algorithm_title(name), *(format_against(score, name, "local") for score in scores)] for name in names]
-    write_table("no reference", ["algorithm", "local test sets", "common test set"], rows)

@@ -18,7 +18,6 @@ from common import (
 )
 from consensus import consensus_rules
 from defaults import without_tuning
-from distillation import without_reference
 from encoders import different_encoders
 from rivals import rivals
 from students import (
@@ -78,7 +77,7 @@ RESULTS = {
     for function in (
         *(rivals, logits_against_dsgd, equal_traffic, mixed_traffic, proxy_traffic),
         *(students_on_cnns, students_on_resnets),
-        *(without_reference, without_tuning, different_encoders),
+        *(without_tuning, different_encoders),
         *(asynchronous_server, consensus_rules),
         *(byzantine_devices, differential_privacy),
     )

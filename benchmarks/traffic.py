@@ -226,9 +226,16 @@ def select_trials(models: str, name: str) -> Iterator[tuple[float, float, Choice
         accuracy = run(models, settings, evaluate_on="validation").accuracy_mean
         return accuracy.item() if len(accuracy) else 0.0  # a trial may diverge
 
+    def fit(way: Choices, budget: float) -> Choices:
+        """Raise the local steps further if the counted traffic exceeds the estimate of `fit_level`."""
+        settings = contestant.fixed | fit_level(sent, contestant, way, budget)
+        if (budget >= run(models, settings, evaluate_on="validation").MB).all():
+            return settings
+        return fit(way | {"local_steps": settings["local_steps"] + 1}, budget)
+
     selected: list[Choices] = []
     for budget, ways in zip(BUDGETS, levels, strict=True):
-        best = max((contestant.fixed | fit_level(sent, contestant, way, budget) for way in ways), key=validate)
+        best = max((fit(way, budget) for way in ways), key=validate)
         for variation in contestant.variations:
             best = max(best, best | variation, key=validate)
         selected.append(best)
