@@ -167,7 +167,7 @@ DIFFERENT += [f"mlp_{width}_64" for width in range(48, 129, 16)]
 PROBLEMS = {
     "equal linear models": ("linear", NAMES[:5]),
     "equal MLPs": ("mlp_128", [*NAMES[:2], *NAMES[3:5]]),
-    "four architectures": ("linear:4+mlp_32:4+mlp_64_64:4+mlp_128:4", [*NAMES[:2], *NAMES[5:]]),
+    "four architectures": ("linear:4+mlp_32:4+mlp_64_64:4+mlp_128:4", [*NAMES[:2], *NAMES[5:7]]),
     "16 architectures": ("+".join(f"{model}:1" for model in DIFFERENT), [*NAMES[:2], NAMES[5]]),
 }
 TABLES = {"equal traffic": [*PROBLEMS][:2], "mixed traffic": [*PROBLEMS][2:]}
@@ -226,16 +226,9 @@ def select_trials(models: str, name: str) -> Iterator[tuple[float, float, Choice
         accuracy = run(models, settings, evaluate_on="validation").accuracy_mean
         return accuracy.item() if len(accuracy) else 0.0  # a trial may diverge
 
-    def fit(way: Choices, budget: float) -> Choices:
-        """Raise the local steps further if the counted traffic exceeds the estimate of `fit_level`."""
-        settings = contestant.fixed | fit_level(sent, contestant, way, budget)
-        if (budget >= run(models, settings, evaluate_on="validation").MB).all():
-            return settings
-        return fit(way | {"local_steps": settings["local_steps"] + 1}, budget)
-
     selected: list[Choices] = []
     for budget, ways in zip(BUDGETS, levels, strict=True):
-        best = max((fit(way, budget) for way in ways), key=validate)
+        best = max((contestant.fixed | fit_level(sent, contestant, way, budget) for way in ways), key=validate)
         for variation in contestant.variations:
             best = max(best, best | variation, key=validate)
         selected.append(best)
