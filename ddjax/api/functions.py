@@ -132,8 +132,11 @@ def train(
     with errors_in_keywords(keywords):
         request = read_keywords(keywords, sweeping=False)
         collector = RunCollector()
-        waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
-        with signals.handle_signals("ddjax.train", ends=False, second_raises=True), waits, restore_cache_options():
+        with (
+            signals.handle_signals("ddjax.train", ends=False, second_raises=True),
+            observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext(),
+            restore_cache_options(),
+        ):
             all_callbacks = [collector, *observers]
             if verbose:
                 all_callbacks.insert(0, ProgressBar())
@@ -189,9 +192,12 @@ class _Reporter(Reporter):
 @contextlib.contextmanager
 def _save_on_signals(function: str, verbose: bool) -> Iterator[None]:
     """Show the waits of a sweep or a study, and pass on a signal such as SIGTERM only after the `with` block."""
-    waits = observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext()
     try:
-        with signals.handle_signals(function, ends=False, second_raises=True), waits, restore_cache_options():
+        with (
+            signals.handle_signals(function, ends=False, second_raises=True),
+            observe_waits(WaitDisplay()) if verbose else contextlib.nullcontext(),
+            restore_cache_options(),
+        ):
             yield
     except signals.Interrupted as interrupt:
         if interrupt.number != signal.SIGINT:

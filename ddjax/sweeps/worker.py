@@ -234,9 +234,12 @@ def _borrow_accelerators(
 @contextlib.contextmanager
 def _working_on(mesh: jax.sharding.Mesh) -> Iterator[None]:
     """Let this thread build and compile runs for a mesh, with what the runs of the sweep share."""
-    cores = contextlib.nullcontext() if mesh.size == len(_accelerators) > 1 else keep_kernels_on_one_core()
-    compiler = use_compiler_threads(_lookahead.compiler)
-    with jax.default_device(mesh.devices.flat[0]), cores, share_results(_memo), compiler:
+    with (
+        jax.default_device(mesh.devices.flat[0]),
+        contextlib.nullcontext() if mesh.size == len(_accelerators) > 1 else keep_kernels_on_one_core(),
+        share_results(_memo),
+        use_compiler_threads(_lookahead.compiler),
+    ):
         yield
 
 
