@@ -19,7 +19,7 @@ from ddjax.experiments.construction.rules import Sources
 from ddjax.settings.measurements import without_measurements
 from ddjax.settings.record import Record, mark_given
 from ddjax.simulation.untrained import dry_run_simulation
-from ddjax.storage.resuming import decide_or_resume, saved_config
+from ddjax.storage.resuming import decide_or_resume, ignore_rounding, saved_config
 from ddjax.text.units import format_number, format_simulated_time
 
 _COUNTED = ("bytes_sent_total", "bytes_sent_max", "bytes_received_max", "device_steps")
@@ -84,8 +84,9 @@ def recompute_simulated_costs(
             Sources(mark_given({"output_dir": str(folder), "resume": True, "include": tuple(include)}))
         )
         experiment = build_on_one(dataclasses.replace(saved, clock=clock, eval_every=every, checkpoint_every=0))
-        digest = experiment.facts["digest"]
-        if saved_config(folder).get("data", {}).get("digest", digest) != digest:
+        stored = saved_config(folder).get("data", {})
+        digest = ignore_rounding(experiment.facts, stored)["digest"]
+        if stored.get("digest", digest) != digest:
             raise InputError("its data or its graph have changed")
         rows = []
         for row in _time_without_training(experiment):

@@ -190,7 +190,9 @@ def test_a_study_with_derived_rounds_grows_by_seeds(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_released_study_grows_unless_it_has_a_corrected_error(tmp_path):
+def test_a_released_study_grows_unless_it_has_a_corrected_error(tmp_path, monkeypatch):
+    solve = np.linalg.solve
+    monkeypatch.setattr(np.linalg, "solve", lambda a, b: np.nextafter(solve(a, b), 1))  # as on another processor
     shutil.copytree(unpacked("ff833ea3") / "studies", tmp_path, dirs_exist_ok=True)
     (stored,) = json.loads((tmp_path / "rates/summary.json").read_text("utf-8"))["curves"]
     run = partial(study, algorithm="gradient_tracking", dataset="quadratic", devices=4, learning_rate=0.2, points=5)

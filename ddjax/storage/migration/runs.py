@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.implied import derive
@@ -158,6 +159,8 @@ def _translate_metadata(stored: Mapping[str, Any], flags: Mapping[str, Any], rel
     inputs = data["inputs"] = dict(data.get("inputs", {}))
     if release <= 6:
         inputs["keeps_jpeg_padding"] = True
+    if flags["dataset"].partition(":")[0] == "quadratic" and not data.get("files"):  # which 0.5 did not yet note
+        inputs[DEPENDS_ON_PROCESSOR] = True
     if data[OLD_MODELS]:
         names = filter(is_pretrained, list_models(flags))
         records = {name: {"place": resolve_place(name), "digests": {}, "prefix": ""} for name in names}
