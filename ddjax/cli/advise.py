@@ -17,7 +17,7 @@ import jax
 
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
-from ddjax.cli.flags import CommandLine, parse_command_line, run_with_flags
+from ddjax.cli.flags import parse_command_line, run_with_flags
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.rules import imply_again
@@ -25,6 +25,7 @@ from ddjax.learning import TASKS
 from ddjax.settings.fields import Field
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.record import Record
+from ddjax.settings.request import GivenSettings
 from ddjax.storage import files
 from ddjax.sweeps import plan, selection
 from ddjax.sweeps.context import Context, open_sweep
@@ -49,7 +50,7 @@ _PROJECT = ("dataset", "devices", "topology", "clock")  # settings that describe
 
 
 @functools.cache
-def default_search_space() -> CommandLine:
+def default_search_space() -> GivenSettings:
     """Read the flag file that lists the algorithms and hyperparameter values that `ddjax advise` tries by default."""
     return parse_command_line(plan.sweep_fields(), ["", "--flagfile=advice"])
 
@@ -70,7 +71,7 @@ def advice_fields() -> dict[str, Field]:
     return setting_fields(Limits) | flags
 
 
-def add_search_defaults(command_line: CommandLine) -> CommandLine:
+def add_search_defaults(command_line: GivenSettings) -> GivenSettings:
     """Take the value of each omitted flag from the default search space.
 
     A filled-in flag is marked as `present` only if the sweep itself or at least one candidate algorithm uses it.
@@ -86,7 +87,7 @@ def add_search_defaults(command_line: CommandLine) -> CommandLine:
             raise InputError(f"--{name} takes one value here, because advice is for one project; got {values[name]}")
     candidates = [imply_again(Record(algorithm=name)) for name in values["algorithm"].split(",")]
     used = setting_fields(SweepSettings).keys() | set().union(*(candidate.used for candidate in candidates))
-    return CommandLine(values, default_search_space().present & used | flag_names, [])
+    return GivenSettings(values, default_search_space().present & used | flag_names, [])
 
 
 def format_assumed_flags(cells: Sequence[SweepRun], metric: str, limits: Limits, flag_names: frozenset[str]) -> str:
@@ -101,7 +102,7 @@ def format_assumed_flags(cells: Sequence[SweepRun], metric: str, limits: Limits,
     return " ".join(f"--{name}={value}" for name, value in values.items() if name not in flag_names)
 
 
-def run_advise(command_line: CommandLine) -> int:
+def run_advise(command_line: GivenSettings) -> int:
     """Search for the best configuration within the limits, print it, and store it as a flag file."""
     limits = command_line.take(Limits)
     for name, field in setting_fields(limits).items():
@@ -115,7 +116,7 @@ def run_advise(command_line: CommandLine) -> int:
         return _search(command_line, line, limits, context)
 
 
-def _search(command_line: CommandLine, line: CommandLine, limits: Limits, context: Context) -> int:
+def _search(command_line: GivenSettings, line: GivenSettings, limits: Limits, context: Context) -> int:
     """Run the search; `line` is the `command_line` with the defaults of the search space."""
     settings = line.take(SweepSettings)
     runs = plan_from_command_line(

@@ -69,15 +69,16 @@ from ddjax.benchmarks.settings import (
     expand_cases,
     parse_targets,
 )
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
 from ddjax.settings.record import Record
+from ddjax.settings.request import GivenSettings
 from ddjax.storage.files import write_atomically
 from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 
 
-def run_benchmark(command_line: CommandLine) -> int:
+def run_benchmark(command_line: GivenSettings) -> int:
     """Run the requested benchmarks or predictions; return 1 if a result is worse than in the `--compare` file."""
     settings = command_line.take(BenchmarkSettings)
     accelerators = parse_targets(settings, command_line.present)

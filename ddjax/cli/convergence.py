@@ -19,11 +19,12 @@ import pandas as pd
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli import sweep
 from ddjax.cli.console import tolerate_figure_errors
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
 from ddjax.reports import study_page as page
 from ddjax.reports.study import Study
 from ddjax.reports.study_page import write_study
+from ddjax.settings.request import GivenSettings
 from ddjax.storage.folder_lock import FolderLock
 from ddjax.studies import running
 from ddjax.studies.settings import StudySettings, study_fields
@@ -40,7 +41,7 @@ class _Console(sweep._Console):
             self.warn(f"{failed} of {total} runs failed; {path}/failures.csv says why")
 
 
-def run_study(command_line: CommandLine) -> int:
+def run_study(command_line: GivenSettings) -> int:
     """Run the convergence study that the command line describes, and return the exit code."""
     settings = command_line.take(StudySettings)
     console = _Console()

@@ -16,7 +16,7 @@ import numpy as np
 
 from ddjax import data
 from ddjax.backend.bars import Bar
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.data.preprocessing.pretrained import (
     FeatureExtractor,
     RawExamples,
@@ -32,6 +32,7 @@ from ddjax.models.hub import Pretrained, is_pretrained
 from ddjax.settings.extensions import include_digests
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
 from ddjax.storage.files import atomic_output_path, errors_with_filename
 from ddjax.text.commands import command_invocation, quote
@@ -67,7 +68,7 @@ _READING_NAMES = {*data.ReadOptions._fields} - {"devices", "max_length"}
 _READING = {name: field for name, field in setting_fields(Settings).items() if name in _READING_NAMES}
 
 
-def _run_features(command_line: CommandLine) -> None:
+def _run_features(command_line: GivenSettings) -> None:
     """Compute features, and write them as a dataset."""
     settings = command_line.take(FeatureSettings)
     arguments = command_line.arguments

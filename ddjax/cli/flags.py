@@ -25,9 +25,6 @@ from ddjax.settings.settings import Settings
 from ddjax.terminal import signals, streams
 from ddjax.text.commands import command_invocation, quote
 
-CommandLine = GivenSettings
-
-
 _SWEEP_HINTS = (("Unknown command line flag 'resume'.*", "a sweep needs no --resume; the same command continues it"),)
 
 
@@ -99,7 +96,7 @@ class _NumberOrFormula(flags.ArgumentParser):
         return argument if mentions_devices(argument) else self._parser.parse(argument)
 
 
-def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> CommandLine:
+def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> GivenSettings:
     """Read a command line and the files that its `--flagfile=FILE` arguments name.
 
     Args:
@@ -149,11 +146,11 @@ def parse_command_line(fields: Mapping[str, Field], argv: Sequence[str]) -> Comm
         print(f"note: --flagfile comes after {' '.join(replaced)}, and overrides it", file=sys.stderr)
     listed = [name for name, field in fields_of(Settings).items() if field.sweep is Sweep.LIST]
     grids = collect_grids(list_assignments(expanded), fields, listed)
-    return CommandLine(values, present, arguments, inherited_flags(argv[1:]), names_in_files(argv[1:]), grids=grids)
+    return GivenSettings(values, present, arguments, inherited_flags(argv[1:]), names_in_files(argv[1:]), grids=grids)
 
 
 def run_with_flags(
-    body: Callable[[CommandLine], int | None],
+    body: Callable[[GivenSettings], int | None],
     fields: Mapping[str, Field] | Callable[[], Mapping[str, Field]],
     summary: str,
     argv: Sequence[str] | None = None,

@@ -9,11 +9,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.cli.scaffolding import Template, create_project
 from ddjax.errors import InputError
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.request import GivenSettings
 from ddjax.text.commands import command_invocation, quote
 
 # A working project, and the name and title of its algorithm.
@@ -29,7 +30,7 @@ class NewSettings:
     output_dir: str = setting("", "Folder in which the project's folder is created; default: here.", section="Output")
 
 
-def _run_new(command_line: CommandLine) -> None:
+def _run_new(command_line: GivenSettings) -> None:
     """Create the project that the command line names, and list what its author has left to do."""
     path = Path(os.path.expanduser(" ".join(command_line.arguments)))
     parent = command_line.take(NewSettings).output_dir

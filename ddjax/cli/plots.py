@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from ddjax.backend.waits import observe_waits, waiting_for
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
 from ddjax.figures.run_figures import (
     find_figure_format,
@@ -34,6 +34,7 @@ from ddjax.figures.run_figures import (
 from ddjax.reports.plotting import plot_results, read_plotted
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.request import GivenSettings
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.mirror import download_folder
 from ddjax.terminal.progress import WaitDisplay
@@ -108,7 +109,7 @@ class PlotSettings(_CurveSettings):
     )
 
 
-def _run_plots(command_line: CommandLine) -> None:
+def _run_plots(command_line: GivenSettings) -> None:
     """Plot the results of the runs that the command line names."""
     settings = command_line.take(PlotSettings)
     arguments = command_line.arguments

@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 
 from ddjax.backend.waits import observe_waits
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.request import GivenSettings
 from ddjax.storage.files import atomic_output_path, escape_formula
 from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation, message_prefix
@@ -51,7 +52,7 @@ class PredictSettings:
     )
 
 
-def _run_predict(command_line: CommandLine) -> None:
+def _run_predict(command_line: GivenSettings) -> None:
     """Print the predictions of a run's trained models for the examples that the command line names."""
     settings = command_line.take(PredictSettings)
     arguments = command_line.arguments

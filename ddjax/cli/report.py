@@ -22,12 +22,13 @@ from pathlib import Path
 
 from ddjax.backend.host import available_cores
 from ddjax.backend.waits import observe_waits
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
 from ddjax.reports.writing import write_report
 from ddjax.settings.fields import setting, stored_name
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.record import Record
+from ddjax.settings.request import GivenSettings
 from ddjax.terminal.progress import WaitDisplay
 from ddjax.text.commands import command_invocation
 
@@ -82,7 +83,7 @@ class ReportSettings:
     )
 
 
-def run_report(command_line: CommandLine, workers: int = 0) -> None:
+def run_report(command_line: GivenSettings, workers: int = 0) -> None:
     """Write a report on the sweeps in the folders that the command line names."""
     settings = command_line.take(ReportSettings)
     arguments = command_line.arguments

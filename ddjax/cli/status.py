@@ -9,8 +9,9 @@ import sys
 from collections.abc import Sequence
 
 from ddjax.backend.waits import observe_waits
-from ddjax.cli.flags import CommandLine, one_line, run_with_flags
+from ddjax.cli.flags import one_line, run_with_flags
 from ddjax.errors import InputError
+from ddjax.settings.request import GivenSettings
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.status import STATES, RunStatus, SweepStatus, read_status
 from ddjax.terminal.progress import WaitDisplay
@@ -58,7 +59,7 @@ def _summarize(status: SweepStatus) -> list[str]:
     return lines
 
 
-def _print_status(command_line: CommandLine) -> None:
+def _print_status(command_line: GivenSettings) -> None:
     if len(command_line.arguments) != 1:
         raise InputError(f"name the folder or the URL of one sweep: {command_invocation('status')} SWEEP_DIR")
     with observe_waits(WaitDisplay()):

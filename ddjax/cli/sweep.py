@@ -20,12 +20,13 @@ import pandas as pd
 
 from ddjax.backend.bars import Bar
 from ddjax.backend.waits import observe_waits
-from ddjax.cli.flags import CommandLine, run_with_flags
+from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
 from ddjax.reports.comparison import ABOUT_BOLD, compare_runs
 from ddjax.reports.curves import find_curves
 from ddjax.reports.read import read_results
 from ddjax.reports.record import attach_record, read_record
+from ddjax.settings.request import GivenSettings
 from ddjax.sweeps import course, plan
 from ddjax.sweeps.context import Context, open_sweep
 from ddjax.sweeps.dry_run import plan_dry_run
@@ -99,7 +100,7 @@ select = functools.partial(course.select, context=Context(_Console()))
 execute = functools.partial(course.execute, context=Context(_Console()))
 
 
-def sweep(command_line: CommandLine, began: float | None = None) -> int:
+def sweep(command_line: GivenSettings, began: float | None = None) -> int:
     """Run the sweep that the command line describes, and return the exit code; see `Reporter` for `began`."""
     console = _Console()
     console.began = began or time.monotonic()

@@ -15,9 +15,10 @@ import jax
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import console
-from ddjax.cli.flags import CommandLine, one_line, run_with_flags
+from ddjax.cli.flags import one_line, run_with_flags
 from ddjax.experiments.runner import Callback, RunState
 from ddjax.settings.parameters import setting_fields
+from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
 from ddjax.simulation import Checkpoints
 from ddjax.storage.model_files import select_models
@@ -68,7 +69,7 @@ def _warn(text: str) -> None:
     print(f"{message_prefix('train')}: {one_line(text)}", file=sys.stderr)
 
 
-def train(command_line: CommandLine, clock: Clock) -> None:
+def train(command_line: GivenSettings, clock: Clock) -> None:
     """Run the experiment that the command line describes."""
     signals.set_interrupt_message("no round is lost; repeat the command")
     caller = Caller(partial(print, flush=True), _warn, lambda: bool(signals.pending_signal()), own_process=True)

@@ -17,6 +17,8 @@ from ddjax.data.rows import Streamed, iterate_blocks
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError, check_number, unknown_name_error
 
+LARGEST_DEFAULT_SIZE = 2000  # examples of a reference set
+
 
 def hold_out_reference(
     dataset: Dataset,
@@ -233,4 +235,4 @@ def check_reference_source(dataset: Dataset, source: Dataset, size: int, name: s
 
 def choose_reference_size(examples: int) -> int:
     """Return the default size of the reference set, given the number of training examples."""
-    return min(2000, examples // 4)
+    return min(LARGEST_DEFAULT_SIZE, examples // 4)

@@ -38,6 +38,7 @@ from ddjax.storage.configs import holds_sweep, read_config
 from ddjax.storage.costs import describe_simulated_costs, recompute_simulated_costs
 from ddjax.storage.files import find_newest, write_atomically
 from ddjax.storage.migration.corrections import describe_errors, examine_runs
+from ddjax.storage.migration.results import fill_reference_bytes
 from ddjax.storage.stored_settings import list_requested_flags
 from ddjax.text.commands import command_invocation
 
@@ -83,10 +84,7 @@ def _read_curve(folder: Path, clock: str, include: Sequence[str] = ()) -> tuple[
 
 def _megabytes_per_device(columns: Curve, devices: int) -> np.ndarray:
     """Return the cumulative traffic at each evaluation in MB per device, including sending the reference set."""
-    # Rows of earlier versions lack the bytes of the reference sets, which were the same in all rows of a run.
-    reference = columns.get("bytes_reference", np.zeros(1))
-    reference = np.nan_to_num(reference, nan=np.nan_to_num(reference).max())
-    return (columns["bytes_sent_total"] + reference) / devices / 1e6
+    return (columns["bytes_sent_total"] + fill_reference_bytes(columns)) / devices / 1e6
 
 
 def _group_seeds(runs: Iterable[tuple[Mapping[str, Any], Curve]]) -> Groups:

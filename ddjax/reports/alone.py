@@ -66,9 +66,9 @@ def compare_with_local(sweep: ResultTable, curves: Curves) -> tuple[Curves, list
         f"{_MIN_TEST_EXAMPLES} test examples do not count."
     )
     if not all((folder / "private_test.csv").exists() for pair in pairs.values() for folder in pair.folders):
-        legacy_note = " Some runs come from an earlier version, which did not store the score of each example; "
+        caption += " Some runs have not stored the score of each example; "
         errors = "their standard errors are computed as for independent examples, and are too large."
-        caption += legacy_note + (errors if sweep.metric == "accuracy" else "these runs have no devices_harmed.")
+        caption += errors if sweep.metric == "accuracy" else "these runs have no devices_harmed."
     panel = Panel(
         "alone_and_together",
         (f"{name} alone", f"{name} together"),

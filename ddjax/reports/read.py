@@ -22,9 +22,9 @@ from ddjax.settings.equal_work import check_equal_work
 from ddjax.settings.grids import FORMULAS, LABEL, parse_formulas
 from ddjax.settings.measurements import Measure
 from ddjax.settings.titles import algorithm_title
-from ddjax.simulation.divergence import FACTOR
 from ddjax.simulation.summaries import find_main_metrics, find_own_scores, metric_label
 from ddjax.storage.configs import read_config
+from ddjax.storage.migration.results import find_unmarked_divergence
 from ddjax.studies.wording import Fit
 from ddjax.sweeps.statistics import total_traffic_bytes
 from ddjax.sweeps.tables import AUTOMATIC, FIXED
@@ -226,19 +226,19 @@ def _list_failed_runs(source: Source, runs: pd.DataFrame) -> pd.DataFrame:
     return failed.merge(configurations, how="inner" if is_filtered else "left")
 
 
-def _join_final_values(runs: pd.DataFrame, evaluations: pd.DataFrame, metric: str) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Give each run the values of its last evaluation, unless it has diverged; return the runs and the evaluations."""
+def _mark_diverged(runs: pd.DataFrame, evaluations: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Return the runs with the status that their migration gives them, and the evaluations of those that are done."""
+    diverged = find_unmarked_divergence(evaluations, runs[_REVISION])
+    runs.loc[diverged, "status"] = "diverged"
+    runs.loc[diverged, "reason"] = "its mse is far above its first value"
+    return runs, evaluations[~evaluations["cell"].isin(diverged)]
+
+
+def _join_final_values(runs: pd.DataFrame, evaluations: pd.DataFrame) -> pd.DataFrame:
+    """Give each run the values of its last evaluation."""
     last = evaluations.drop_duplicates("cell", keep="last").set_index("cell")
     last = last.drop(columns=["round", *runs], errors="ignore")
-    runs = runs.join(last)
-    if metric == "mse":  # earlier versions stored diverged runs as done
-        increased = last[metric].gt(FACTOR * evaluations.groupby("cell")[metric].first())  # the order of runs differs
-        diverged = increased.index[increased]
-        runs.loc[diverged, "status"] = "diverged"
-        runs.loc[diverged, "reason"] = "its mse is far above its first value"
-        runs.loc[diverged, list(last)] = np.nan
-        evaluations = evaluations[~evaluations["cell"].isin(diverged)]
-    return runs, evaluations
+    return runs.join(last)
 
 
 def _join_run_records(runs: pd.DataFrame, records: Mapping[str, RunRecord]) -> pd.DataFrame:
@@ -422,8 +422,10 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     warnings += [*dict.fromkeys(warning for sweep in sweeps for warning in sweep.warnings)]
     origins = {str(run): sweeps[number] for run, number in runs[_SOURCE].items()}
     folders = {run: path for sweep in reversed(sweeps) for run, path in sweep.folders.items()}
+    if metric == "mse":
+        runs, evaluations = _mark_diverged(runs, evaluations)
     runs = runs.drop(columns=[_INPUTS, _REVISION, _SOURCE, _RUN])
-    runs, evaluations = _join_final_values(runs, evaluations, metric)
+    runs = _join_final_values(runs, evaluations)
     return ResultTable(
         metric=metric,
         about=[sweep.about[0] for sweep in sweeps],

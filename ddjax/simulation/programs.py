@@ -25,7 +25,7 @@ from ddjax.backend.unstable import (
 from ddjax.models.kernels.threefry import substitute_random_kernel
 from ddjax.simulation.broadcasts import defer_broadcasts
 
-_LARGE = 2**20  # bytes; smaller constants stay in the program
+_LARGE = 2**20  # bytes; smaller constants are left to JAX
 # Copies of large constants on a mesh, shared by all programs that need them.
 _copies: WeakValueDictionary[tuple[int, Mesh], jax.Array] = WeakValueDictionary()
 
@@ -71,9 +71,9 @@ class _Variant(NamedTuple):
 class Program:
     """Compiled function like that of `jax.jit`, except that large arrays in its closure are passed as arguments.
 
-    As a constant, such an array would be copied into every compiled function, and XLA would constant-fold it during
-    compilation. As an argument, it is stored once per accelerator. On a CPU, random numbers come from a kernel. If
-    these optimizations or the compiler options fail, the function runs under plain `jax.jit`.
+    JAX passes them as arguments too, but each compiled function then has its own copies on the accelerators of a mesh.
+    Here, all programs share one copy per accelerator. On a CPU, random numbers come from a kernel. If these
+    optimizations or the compiler options fail, the function runs under plain `jax.jit`.
 
     Args:
       function: function of arrays.

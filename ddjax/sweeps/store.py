@@ -391,8 +391,7 @@ class Store:
         runs |= self._earlier
         plan = {"command": command, "cells": runs, **self._code.to_json(), **environment}
         plan |= {"revision": REVISION, "format": FORMAT}
-        if migration.KEPT in recorded:
-            plan[migration.KEPT] = recorded[migration.KEPT]
+        plan |= migration.select_kept_defaults(recorded)
         if original := name_original(PLAN, recorded):
             self.write_files({original: stored.data or b""})
             self._mirror.flush()

@@ -33,6 +33,7 @@ from ddjax.models.views import FeatureView
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
 from ddjax.settings.record import Record
 from ddjax.simulation.blocks import map_in_blocks
+from ddjax.storage.migration.results import restore_owners
 from ddjax.storage.model_files import Contents, Trained, load_models
 from ddjax.text.commands import command_invocation, quote
 from ddjax.trained.own_outputs import predict_outputs
@@ -105,7 +106,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
         if not (models := contents.models if contents else load_models(folder)):
             raise InputError("the run has kept no trained models" if contents else _explain_missing_models(folder))
         self._models = [trained._replace(model=BoundSpec(trained.model, objects)) for trained in models]
-        self._owners = [owner for trained in models for owner in trained.owners]
+        self._owners = restore_owners(config, [owner for trained in models for owner in trained.owners])
         self._places = {
             number: (place, row) for place, trained in enumerate(models) for row, number in enumerate(trained.devices)
         } or dict.fromkeys(range(config["flags"]["devices"]), (0, 0))
@@ -172,9 +173,7 @@ class TrainedModels(Mapping[str | int, TrainedModel]):
             return self._models
         if device == "average":
             return [self._average()]
-        number = None
-        if isinstance(device, str):  # earlier versions stored names that look like formulas in quotation marks
-            number = self._numbers.get(device, self._numbers.get(f"“{device}”"))
+        number = self._numbers.get(device) if isinstance(device, str) else None
         if number is None and (str(device).isdecimal() or (isinstance(device, float) and device % 1 == 0)):
             number = int(device)
         if number is not None and number in self._places:

@@ -10,8 +10,10 @@ import pytest
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
+from ddjax.reports.read import read_results
 from ddjax.reports.record import RunRecord, attach_record, make_record
 from ddjax.simulation.summaries import find_direction
+from ddjax.version import REVISION
 
 
 def sweep(level, algorithm="dsgd", seeds=(0, 1, 2), **settings):
@@ -176,3 +178,15 @@ def test_stopped_runs_are_seeds_of_one_configuration(tmp_path):
     assert "2 seeds; the shortest ends in round 2 of 4" in (tmp_path / "runs.svg").read_text("utf-8")
     undirected = {name for name in run.metrics if not find_direction(name)}
     assert undirected == {"round", "seconds_train", "rounds_per_second"}
+
+
+@pytest.mark.parametrize(("revision", "status"), [(0, "diverged"), (REVISION, "done")])
+def test_a_growing_error_counts_as_divergence_only_if_the_run_had_no_monitor(revision, status):
+    growing = sweep(1.0).rename(columns={"accuracy_mean": "mse_mean"})
+    growing["mse_mean"] = 0.001 + growing["mse_mean"]
+    steady = sweep(1.0, "local").drop(columns="accuracy_mean").assign(mse_mean=1.0)
+    table = pd.concat([growing, steady], ignore_index=True)
+    runs = dict.fromkeys(table["cell"], RunRecord(revision, {}))
+    table = attach_record(table, make_record("", {}, {})._replace(runs=runs))
+    statuses = read_results([table]).cells.groupby("algorithm")["status"].agg(set)
+    assert statuses.to_dict() == {"dsgd": {status}, "local": {"done"}}

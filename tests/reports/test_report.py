@@ -127,7 +127,7 @@ def test_devices_that_do_better_alone_are_counted_by_hand(sweep, metric):
     np.testing.assert_allclose(shares.loc[["dsgd", "distillation"]], 2 / 3)
     assert shares.loc["local"].isna().all()
     np.testing.assert_allclose(panel.lines[0].x - panel.lines[0].mean, (better - worse) * np.array([0.6, 0.4, 0.6, 1]))
-    assert "earlier version" not in panel.caption
+    assert "not stored" not in panel.caption
     assert len(line_figure.draw_panel(panel).points) == 12
 
 

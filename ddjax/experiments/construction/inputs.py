@@ -28,7 +28,7 @@ from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers, bu
 from ddjax.data.problem import NoReferenceError
 from ddjax.data.readers.memory import PADDED_NOTE
 from ddjax.data.reference_set import ReferenceSet
-from ddjax.data.references import choose_reference_size
+from ddjax.data.references import LARGEST_DEFAULT_SIZE, choose_reference_size
 from ddjax.data.sharing import digest_shared_path
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError
@@ -54,6 +54,7 @@ from ddjax.text.commands import command_invocation
 from ddjax.types import Problem
 
 FOR_CLASSES = select_fields(lambda field: field.needs_classes).keys()
+_GENERATED_PER_DEVICE = 100  # examples that a synthetic dataset has for each device, if the devices take all
 _FEW_DEVICES = 1000  # whose graph is built within seconds, even if it is dense
 
 
@@ -120,7 +121,7 @@ def count_all_devices(settings: Record) -> int:
 
 def training_examples(settings: Record) -> int:
     """Return the number of training examples to generate for a synthetic dataset."""
-    private = count_all_devices(settings) * (settings.examples_per_device or 100)
+    private = count_all_devices(settings) * (settings.examples_per_device or _GENERATED_PER_DEVICE)
     examples = private * 4 // 3 + 1  # of which a quarter is the default reference set
     if settings.reference_size not in (0, choose_reference_size(examples)):
         examples = private + settings.reference_size
@@ -409,7 +410,8 @@ def load_reference(settings: Record, dataset: data.Dataset | None = None) -> dat
         return None
     names = data.find_dataset(settings.reference_dataset).names
     attributes = {name: getattr(settings, name) for name in names if name in builtin_fields(Settings)}
-    attributes |= {"devices": settings.devices, "seed": settings.seed, "train": settings.reference_size or 2000}
+    attributes |= {"devices": settings.devices, "seed": settings.seed}
+    attributes["train"] = settings.reference_size or LARGEST_DEFAULT_SIZE
     attributes |= {"owner_key": data.owner_key(settings.partition)}
     attributes["is_private"] = bool(privacy_level(settings))
     dataset = dataset or load_device_dataset(settings)

@@ -166,6 +166,11 @@ def keeps_earlier_defaults(plan: Mapping[str, Any]) -> bool:
     return KEPT in plan
 
 
+def select_kept_defaults(plan: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of a translated plan that must stay when the plan is written anew."""
+    return {KEPT: plan[KEPT]} if KEPT in plan else {}
+
+
 def is_planned_by(plan: Mapping[str, Any], runs: Sequence[SweepRun]) -> bool:
     """Return whether the command of a translated plan has given these runs, whose names may differ from the stored."""
     if KEPT not in plan or len(runs) != len(plan["cells"]):
