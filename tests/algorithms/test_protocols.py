@@ -191,7 +191,7 @@ def twin_of_dsgd(state, net):
         *(
             pytest.param("dsgd", settings, marks=pytest.mark.second_tier("training"))
             for settings in (
-                {"mixing": "choco", "compressor": "low_rank:1"},
+                {"mixing": "choco", "compressor": "low_rank:1", "choco_initial_step_size": 0.4},
                 {"mixing": "push_sum", "topology": "directed_ring"},
                 {"mixing": "median", "byzantine": "noise:0.25", "churn": "3:2"},
                 {"mixing": "tree", "compressor": "sign"},
