@@ -14,6 +14,7 @@ from flax import nnx
 import ddjax
 
 STEPS, BATCH = 400, 128
+PATTERNS = 4096  # of noise; drawing new noise in each step would take most of the time
 
 
 @functools.partial(nnx.jit, static_argnums=0)
@@ -21,21 +22,26 @@ def copy_proxy(build, proxy, x, count, key):
     """Train a new model to give the proxy's logits near the first `count` of the examples `x`."""
     graph, params = nnx.split(build(nnx.Rngs(key)))
     optimizer = optax.adam(optax.cosine_decay_schedule(0.01, STEPS))
-    spread = x.std()
+    pair_key, share_key, pattern_key, noise_key = jax.random.split(key, 4)
+    rows = x.reshape(len(x), -1)
+    patterns = x.std() * jax.random.normal(pattern_key, (PATTERNS, rows.shape[1]))
+    # These are drawn before the loop, in which XLA would compute them again for each pixel.
+    pairs = jax.random.randint(pair_key, (2, STEPS, BATCH), 0, count)
+    shares = jax.random.uniform(share_key, (STEPS, BATCH, 1))
+    noises = jax.random.randint(noise_key, (STEPS, BATCH), 0, PATTERNS)
 
     def compute_loss(params, inputs):
         return optax.squared_error(nnx.merge(graph, params)(inputs), proxy(inputs)).mean()
 
-    def step(carry, key):
+    def step(carry, draws):
         params, state = carry
-        pair_key, share_key, noise_key = jax.random.split(key, 3)
-        first, second = x[jax.random.randint(pair_key, (2, BATCH), 0, count)]
-        shares = jax.random.uniform(share_key, (BATCH,) + (1,) * (x.ndim - 1))
-        inputs = first + shares * (second - first) + spread * jax.random.normal(noise_key, first.shape)
+        first, second, share, noise = draws
+        mixtures = rows[first] + share * (rows[second] - rows[first])
+        inputs = (mixtures + patterns[noise]).reshape(BATCH, *x.shape[1:])
         updates, state = optimizer.update(jax.grad(compute_loss)(params, inputs), state)
         return (optax.apply_updates(params, updates), state), None
 
-    (params, _), _ = jax.lax.scan(step, (params, optimizer.init(params)), jax.random.split(key, STEPS))
+    (params, _), _ = jax.lax.scan(step, (params, optimizer.init(params)), (*pairs, shares, noises))
     return nnx.merge(graph, params)
 
 
