@@ -1,5 +1,6 @@
 """AD-PSGD with BatchNorm."""
 
+import pytest
 from flax import nnx
 from testlib.tiny_runs import base_settings
 
@@ -14,6 +15,7 @@ class Normalized(nnx.Module):
         return self.out(self.norm(x.reshape(len(x), -1) / 100))
 
 
+@pytest.mark.second_tier("training")
 def test_ad_psgd_keeps_variances_positive():
     """The variance falls from 1 to nearly 0 in a job, so adding this change to an average would make it negative."""
     experiment = build(**base_settings("ad_psgd", models=Normalized, local_steps=20, eval_every=1))

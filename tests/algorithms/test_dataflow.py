@@ -175,6 +175,7 @@ def test_a_rule_that_bypasses_its_messages_is_refused(make_targets, mixing, mess
         build(**SMALL, consensus=rule, mixing=mixing)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("convert", "has_rows", "compressor", "size"),
     [

@@ -192,6 +192,7 @@ def test_duals_stay_zero_on_a_directed_graph_and_devices_still_agree():
     assert np.abs(coefficients - coefficients.mean(0)).max() < 0.05 * np.abs(coefficients).max()
 
 
+@pytest.mark.second_tier("training")
 def test_a_chunked_round_does_not_copy_the_parameters_of_all_devices(optimized):
     """A copy in the loop over chunks makes the time of a round quadratic in the number of devices."""
     experiment = build(Settings(**SMALL | {"devices": 24}, models="linear", device_chunk=4))

@@ -10,7 +10,7 @@ DIGITS = {"models": "linear", "devices": 16, "learning_rate": 0.2, "rounds": 600
 SECOND_TIER = pytest.mark.second_tier("training")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("settings", "points"),
     [

@@ -37,7 +37,7 @@ def test_mistakes_with_layers_are_named():
         LAYOUT.join(layers | {"kernel": layers["kernel"].T})
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_net_compress_finds_the_layers_that_a_method_can_find_itself():
     @ddjax.method
     def whole(s, net, step_size):

@@ -115,6 +115,7 @@ def test_a_second_model_learns_as_a_first_one_would():
     assert ours.bytes == builtin.bytes
 
 
+@pytest.mark.second_tier("training")
 def test_devices_of_any_architecture_share_a_second_model_and_resume(tmp_path):
     @ddjax.protocol(reference="none", second_model="mlp_8")
     def mentored(state, net):

@@ -209,7 +209,7 @@ def test_a_protocol_equals_its_built_in_twin(algorithm, settings):
     np.testing.assert_allclose(ours[columns], builtin[columns], rtol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_error_feedback_and_a_mixer_keep_their_memory_when_a_run_is_resumed(tmp_path):
     @ddjax.protocol(reference="none", graph=True)
     def both(state, net):

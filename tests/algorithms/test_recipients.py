@@ -205,6 +205,7 @@ def test_the_answers_of_a_rule_and_the_masked_broadcast_of_a_method_have_recipie
                 build(**SMALL, **settings)
 
 
+@pytest.mark.second_tier("training")
 def test_the_check_needs_less_memory_than_the_models():
     def prune(x):
         rows = x.reshape(len(x), -1)

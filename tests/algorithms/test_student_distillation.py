@@ -102,6 +102,7 @@ def test_one_student_per_group_equals_simulating_all_and_rounding_errors_stay_sm
     assert 0 < np.ptp(all_parameters(state), axis=0).max() < 1e-3
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("batch", [20, 5])
 def test_running_statistics_come_from_the_whole_reference_set_whatever_their_momentum(batch):
     def model(rngs):

@@ -40,6 +40,7 @@ class NnxNet(nnx.Module):
         return self.out(SCALE.factor * x)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("model", [LinenNet(), NnxNet], ids=["linen", "nnx"])
 def test_annotations_of_a_protocol_change_nothing(model, tmp_path):
     @ddjax.protocol(reference="none")

@@ -44,7 +44,7 @@ def test_a_temperature_without_effect_is_accepted_but_not_used(settings, is_used
     assert ("temperature" in check_settings(plain_record(**settings, temperature=4.0)).used) == is_used
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_run_and_a_sweep_warn_of_an_idle_temperature():
     settings = RUN | {"models": "linear", "rounds": 1, "local_epochs": 1}
     with pytest.warns(UserWarning, match="temperature has no effect on ds_fl"):
@@ -71,7 +71,7 @@ class Masked(nn.Module):
 _LONG = pytest.mark.second_tier("training")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     "settings",
     [

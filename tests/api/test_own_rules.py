@@ -64,6 +64,7 @@ def test_the_limits_of_a_rule_are_built_in_rules_with_their_bytes_and_times_and_
         ddjax.sweep(**settings, consensus=["fresh_tracking", "neighbors", leaky])
 
 
+@pytest.mark.second_tier("integration")
 def test_an_included_rule_resumes_with_its_tables_and_mixers(tmp_path, capsys):
     (tmp_path / "rules.py").write_text(RULE, "utf-8")
     flags = [f"--{name}={value}" for name, value in TINY.items()]
@@ -75,6 +76,7 @@ def test_an_included_rule_resumes_with_its_tables_and_mixers(tmp_path, capsys):
     assert pd.read_csv("parts/metrics.csv")["loss"].equals(pd.read_csv("whole/metrics.csv")["loss"])
 
 
+@pytest.mark.second_tier("integration")
 def test_a_study_measures_the_targets_of_a_rule_and_keeps_the_uniform_start():
     @ddjax.consensus_rule(state=lambda uniform: {"estimates": uniform})
     def uniform_start(s, net, consensus_step_size):

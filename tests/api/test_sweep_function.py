@@ -20,6 +20,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.second_tier("integration")
 def test_python_returns_the_table_of_the_command(capsys):
     results = ddjax.sweep(**SMALL, algorithm=["local", "dsgd"], learning_rate=np.array([0.05, 0.1]), seeds=2)
     assert (os.listdir(), *capsys.readouterr()) == ([], "", "")

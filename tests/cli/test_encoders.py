@@ -51,6 +51,7 @@ def test_each_device_learns_from_the_features_of_its_encoder_and_predicts_raw_te
         assert run.metrics[f"accuracy_mean_linear ({name})"].iloc[-1] == pytest.approx(np.mean(rows == LABELS[100:]))
 
 
+@pytest.mark.second_tier("integration")
 def test_frozen_layers_of_different_widths_predict(folder):
     run = ddjax.train(**RUN | {"models": "mlp_4"}, dataset=folder / "both.npz", rounds=1, frozen="first", verbose=False)
     hits = run.predict(TEXTS[100:], device="each")["class"] == np.tile(LABELS[100:], 4)

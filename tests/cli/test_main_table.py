@@ -35,6 +35,7 @@ def print_ending(capsys, *flags):
     return capsys.readouterr().out.partition("plots the results\n")[2]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_sweep_ends_with_the_main_table_of_its_report(folder, capsys):
     table, caption = print_ending(capsys, f"--output_dir={folder}").strip("\n").split("\n\n")
     last = pd.read_csv(folder / "results.csv").query("round == 4")
@@ -64,7 +65,7 @@ def test_a_sweep_succeeds_and_warns_if_its_table_fails(folder, capsys, monkeypat
     assert "the table of results could not be made (ZeroDivisionError" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_only_the_last_shard_prints_the_table_and_it_has_all_runs(folder, capsys, tmp_path):
     url = f"--output_dir=memory://{tmp_path.name}/sweep"
     assert not print_ending(capsys, url, "--shard=0/2")

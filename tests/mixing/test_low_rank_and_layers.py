@@ -162,7 +162,7 @@ def test_low_rank_without_error_feedback_gets_a_warning():
     assert not warn("tree_dsgd")
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 def test_a_registered_compressor_works_per_layer():
     def signs():
         return Compressor(
@@ -176,7 +176,7 @@ def test_a_registered_compressor_works_per_layer():
     assert mine.summary["bytes_sent_total"] == builtin.summary["bytes_sent_total"] == 2 * 8 * (64 + 1 + 10 + 2 + 16)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("algorithm", ["fedavg", "tree_dsgd", "fedavg_per_architecture", "ef21"])
 def test_a_rank_that_loses_nothing_gives_the_uncompressed_run(algorithm):
     runs = (ddjax.train(**SMALL, algorithm=algorithm, compressor=spec) for spec in ("low_rank:64", "identity"))

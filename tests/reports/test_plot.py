@@ -393,7 +393,7 @@ def test_the_command_draws_a_part_of_a_sweep(tmp_path, capsys):
         assert words in one_line(capsys)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_keeps_its_gaps_its_warnings_and_its_colours(tmp_path):
     small = {"models": "linear", "devices": 9, "rounds": 2, "verbose": False}
     with pytest.warns(UserWarning, match="weak setting"):

@@ -38,6 +38,7 @@ def reported(tmp_path_factory):
     return folder / "report"
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_the_command_names_its_waits(sweep, monkeypatch):
     display = mock.MagicMock()

@@ -70,6 +70,7 @@ def test_the_flag_of_the_refusal_gives_a_method_and_scaffold_equal_steps():
     assert "Compared with" not in ddjax.report(results).markdown()
 
 
+@pytest.mark.second_tier("integration")
 def test_a_caption_has_the_ratios_of_the_counted_steps_and_examples():
     @ddjax.method
     def full_descent(s, net, step_size):
@@ -101,6 +102,7 @@ def test_equal_work_in_all_keeps_the_bold_type(second):
     assert [row.partition(",")[0] for row in numbers.query("best")["row"]] == ["FedRep"]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_study_states_the_steps_that_the_user_asked_for():
     study = ddjax.convergence(
         algorithm=["scaffold", "extra"],

@@ -72,6 +72,7 @@ def test_one_program_with_a_fixed_block_runs_any_number_of_rounds(monkeypatch):
         np.testing.assert_allclose(leaf, expected, rtol=1e-5)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(("rounds", "eval_every", "loops"), [(60, 30, 1), (60, 13, 2)])
 def test_a_run_compiles_its_rounds_once_and_can_still_pause_anywhere(monkeypatch, rounds, eval_every, loops):
     use_hardware(monkeypatch, "gpu")

@@ -50,6 +50,7 @@ def make_rule(distill):
     return {"consensus": periodic, "mixing": "server"}
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("make", [make_protocol, make_rule])
 @pytest.mark.parametrize("name", MASKS)
 def test_distillation_takes_the_share_of_its_mask(make, name, measure):

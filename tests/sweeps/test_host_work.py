@@ -34,6 +34,7 @@ def compiled(monkeypatch):
     assert names.keys() <= {"advance", "init", "measure", "take"}
 
 
+@pytest.mark.second_tier("integration")
 def test_algorithms_with_equal_models_share_their_evaluation_and_their_start(compiled):
     algorithms = ["local", "distillation", "dsgd", "fedavg"]
     results = ddjax.sweep(**TINY | {"algorithm": algorithms, "devices": [2, 4]})
@@ -50,6 +51,7 @@ def test_shared_programs_give_the_results_of_a_single_run(algorithm):
     np.testing.assert_allclose(ddjax.sweep(**settings)[alone.columns].astype(float), alone.astype(float), rtol=1e-12)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_batch_calls_no_program_per_run_and_evaluation(compiled, monkeypatch):
     monkeypatch.setattr("ddjax.simulation.batch_runner.adapt_pace", lambda rounds, seconds, block: 100)
     settings = TINY | {"seeds": 3, "learning_rate": [0.1, 0.2], "rounds": 20, "eval_every": 1, "runs_at_once": 6}

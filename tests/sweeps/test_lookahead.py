@@ -69,7 +69,7 @@ def require_overlap(node, names, count):
     return barrier
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("runs_at_once", [1, 2])
 def test_the_loops_of_a_sweep_compile_at_the_same_time_and_only_once(node, monkeypatch, runs_at_once):
     barrier = require_overlap(node, {"advance"}, 3)
@@ -84,7 +84,7 @@ def test_the_loops_of_a_sweep_compile_at_the_same_time_and_only_once(node, monke
     assert len({*node.threads["advance"], *node.threads["measure"]}) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("changes", [{"learning_rate": 0.1}, {"target_error": 1e-3}], ids=["rates", "search"])
 def test_the_loops_of_a_study_compile_at_the_same_time_and_only_once(node, changes):
     barrier = require_overlap(node, {"advance"}, 2)
@@ -292,7 +292,7 @@ def test_what_is_kept_for_500_programs_is_bounded(simulation, monkeypatch):
     assert [number for number in range(500) if cache.find(make_run(number))] == [*range(492, 500)]
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_sweep_holds_the_data_of_at_most_two_programs(node):
     def count_training_sets(metrics):
         gc.collect()

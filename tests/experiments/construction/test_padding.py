@@ -107,7 +107,7 @@ def test_no_algorithm_notices_its_padding(algorithm, kind):
     pd.testing.assert_frame_equal(list_rows(build_in_sweep(settings)), list_rows(alone), rtol=1e-5, atol=1e-7)
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 @posix_only
 @pytest.mark.parametrize("padded_part", [0, 1])
 def test_a_checkpoint_continues_with_more_or_less_padding(tmp_path, capsys, padded_part):

@@ -95,14 +95,14 @@ def test_owners_keep_their_examples_unless_a_reference_set_is_needed(algorithm, 
     assert experiment.problem.private_counts.mean() == examples
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_distillation_gains_with_a_hundred_classes():
     options = SMALL | {"dataset": draw_classes(100, 5000), "devices": 8, "examples_per_device": 100, "rounds": 1000}
     scores = [ddjax.train(**options, algorithm=name).summary["accuracy_mean"] for name in ("local", "distillation")]
     assert scores[1] > scores[0] + 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.second_tier("integration")
 def test_a_table_names_the_rule_the_mixer_and_the_steps_that_ran(tmp_path):
     grids = [
         {"algorithm": "distillation", "consensus": "neighbors"},

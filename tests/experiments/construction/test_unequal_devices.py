@@ -23,6 +23,7 @@ def find_chunk(experiment):
         return find_training_chunk(experiment.population, experiment.population.groups[0])
 
 
+@pytest.mark.second_tier("integration")
 def test_unequal_devices_train_in_sequence_and_learn_the_same():
     default = build_fedavg(UNEQUAL)
     vectorized = build_fedavg(UNEQUAL, device_chunk=4)
