@@ -17,7 +17,7 @@ from ddjax.data.rows import Streamed, iterate_blocks
 from ddjax.data.sparse import MATRIX
 from ddjax.errors import InputError, check_number, unknown_name_error
 
-LARGEST_DEFAULT_SIZE = 2000  # examples of a reference set
+LARGEST_DEFAULT_SIZE = 2000  # in examples
 
 
 def hold_out_reference(

@@ -14,7 +14,7 @@ from flax import nnx
 import ddjax
 
 STEPS, BATCH = 400, 128
-PATTERNS = 4096  # of noise; drawing new noise in each step would take most of the time
+PATTERNS = 4096  # noise images that the steps reuse, because new noise in each step is slow
 
 
 @functools.partial(nnx.jit, static_argnums=0)
@@ -25,7 +25,7 @@ def copy_proxy(build, proxy, x, count, key):
     pair_key, share_key, pattern_key, noise_key = jax.random.split(key, 4)
     rows = x.reshape(len(x), -1)
     patterns = x.std() * jax.random.normal(pattern_key, (PATTERNS, rows.shape[1]))
-    # These are drawn before the loop, in which XLA would compute them again for each pixel.
+    # Drawing these inside the loop takes several times as long on a CPU.
     pairs = jax.random.randint(pair_key, (2, STEPS, BATCH), 0, count)
     shares = jax.random.uniform(share_key, (STEPS, BATCH, 1))
     noises = jax.random.randint(noise_key, (STEPS, BATCH), 0, PATTERNS)

@@ -159,7 +159,8 @@ def _translate_metadata(stored: Mapping[str, Any], flags: Mapping[str, Any], rel
     inputs = data["inputs"] = dict(data.get("inputs", {}))
     if release <= 6:
         inputs["keeps_jpeg_padding"] = True
-    if flags["dataset"].partition(":")[0] == "quadratic" and not data.get("files"):  # which 0.5 did not yet note
+    # Runs have recorded this only since 0.6.
+    if flags["dataset"].partition(":")[0] == "quadratic" and not data.get("files"):
         inputs[DEPENDS_ON_PROCESSOR] = True
     if data[OLD_MODELS]:
         names = filter(is_pretrained, list_models(flags))
