@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from testlib.released_files import copied
 
+import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
 from ddjax.figures import run_figures
@@ -27,6 +28,18 @@ def test_a_run_of_the_first_version_is_timed_by_hand(tmp_path, monkeypatch, caps
     columns["bytes_sent_total"] += 1
     with pytest.raises(InputError, match="dsgd' cannot be timed afterwards: this version of ddjax counts other"):
         recompute_simulated_costs(run, columns, "phones")
+
+
+@pytest.mark.slow
+def test_a_run_is_timed_on_a_processor_that_rounds_its_quadratics_otherwise(tmp_path, monkeypatch):
+    settings = {"algorithm": "dsgd", "dataset": "quadratic", "devices": 4, "rounds": 4, "verbose": False}
+    ddjax.train(**settings, output_dir=tmp_path / "run")
+    timed = ddjax.train(**settings, clock="phones").summary["seconds_phones"]
+    solve = np.linalg.solve
+    monkeypatch.setattr(np.linalg, "solve", lambda a, b: solve(a, b) * (1 + 1e-6))
+    _, columns = run_figures._read_curve(tmp_path / "run", "")
+    times = recompute_simulated_costs(tmp_path / "run", columns, "phones")
+    assert times["seconds_phones"][-1] == pytest.approx(timed)
 
 
 @pytest.mark.parametrize(
