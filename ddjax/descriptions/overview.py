@@ -284,7 +284,7 @@ def data_lines(experiment: Experiment) -> list[str]:
         algorithm = experiment.record.algorithm  # a sweep prints these lines for only one of its algorithms
         lines[-1] = f"reference  from {reference['source']}{extent}; {algorithm} does not send it to the devices"
     elif experiment.simulation.reference_share:
-        lines[-1] += "; devices get, and pay for, an example when the growing window reaches it"
+        lines[-1] += "; devices get, and pay for, only the examples that the growing window reaches"
     if 0 < (sample := experiment.customization.disagreement_sample) < examples["reference"]:
         lines[-1] += f"; disagreement is measured on {sample} of its examples"
     settings = experiment.record

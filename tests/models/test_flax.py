@@ -414,3 +414,11 @@ class OtherLibrary:
 def test_what_cannot_be_called_is_refused_with_the_reason(model, reason):
     with pytest.raises(InputError, match=reason):
         make_learner(model)
+
+
+def test_a_cnn_for_larger_images_is_refused_for_its_dense_layer():
+    def cnn(rngs):
+        return nnx.Sequential(nnx.Conv(1, 2, (3, 3), rngs=rngs), jax.vmap(jnp.ravel), nnx.Linear(200, 3, rngs=rngs))
+
+    with pytest.raises(InputError, match=r"as images \[B, 8, 8, 1\]: .*128.*200"):
+        make_learner(cnn, (8, 8))

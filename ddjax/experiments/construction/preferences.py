@@ -129,7 +129,8 @@ def limit_distillation_weight(settings: Record, sources: Any) -> Decisions:
     if _may_change(settings, "polyak_limit") and has_real_targets(settings):
         yield "polyak_limit", Decision(0.5, Origin.PREFERRED, "unbounded targets can oscillate under a larger limit")
     elif _may_change(settings, "polyak_limit"):
-        yield "polyak_limit", Decision(1.0, Origin.PREFERRED, "a constant distillation weight can overshoot")
+        reason = "a constant distillation weight can overshoot (models with BatchNorm cannot have the limit)"
+        yield "polyak_limit", Decision(1.0, Origin.PREFERRED, reason)
     if settings.augment and entry.build is ALGORITHMS.own["distillation"].build:
         yield "distillation_weight", Decision(_WEIGHT_WITH_AUGMENTATION, Origin.PREFERRED, "the images are augmented")
 

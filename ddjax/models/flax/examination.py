@@ -132,7 +132,7 @@ def examine_model(
     Raises:
       InputError: the model fails for all layouts.
     """
-    failures: list[tuple[str, Exception]] = []
+    failures: dict[tuple[int, ...], tuple[str, Exception]] = {}
     for layout in layouts:
         x = describe_batch(TRACED_BATCH, layout)
         try:
@@ -142,13 +142,17 @@ def examine_model(
                 behavior = behavior._replace(notes=(note, *behavior.notes))
             return behavior
         except InputError as error:
-            failures.append((f"model {name!r}: {error}", error))
+            failures[layout] = f"model {name!r}: {error}", error
         except Exception as error:  # of any type, from the user's code
             inputs = format_arrays(x) if expected.keeps_outputs or isinstance(x, dict) else _format_shape(layout)
-            failures.append((f"model {name!r} fails for inputs {inputs}: {_explain(error)}", error))
+            failures[layout] = f"model {name!r} fails for inputs {inputs}: {_explain(error)}", error
     # A wrong layout causes errors of its own, which would hide the real one.
-    real_failures = [(message, cause) for message, cause in failures if not isinstance(cause, _LayoutError)]
-    message, cause = (real_failures or failures)[0]
+    real_failures = {layout: pair for layout, pair in failures.items() if not isinstance(pair[1], _LayoutError)}
+    layout, (message, cause) = next(iter((real_failures or failures).items()))
+    if len(layout) == 2 and (image := (*layout, 1)) in real_failures:  # the model may expect sequences or images
+        reason = _explain(real_failures[image][1])
+        if reason != _explain(cause):
+            message += f"; as images {_format_shape(image)}: {reason}"
     raise InputError(message) from cause
 
 
