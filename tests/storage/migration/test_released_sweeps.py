@@ -125,12 +125,13 @@ def test_a_regression_of_0_13_without_a_finished_run_keeps_its_names_and_its_lim
 
 
 @pytest.mark.slow
-def test_a_sweep_of_0_14_grows(tmp_path, monkeypatch):
-    out = copied("058a3b78", "sweeps/window", tmp_path)
+@pytest.mark.parametrize(("commit", "name"), [("058a3b78", "window"), ("6477ff6e", "sample")])
+def test_a_sweep_grows_with_its_stored_command(tmp_path, monkeypatch, commit, name):
+    out = copied(commit, f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
     assert call(*command.split()[2:], "--seeds=3") == 0
-    assert_equal_to_twin(out, "058a3b78", "window")
+    assert_equal_to_twin(out, commit, name)
 
 
 @pytest.mark.slow
