@@ -60,9 +60,11 @@ def prefer_for_algorithm(settings: Record) -> Preferences:
 def prefer_error_feedback(settings: Record) -> Preferences:
     """Yield the mixer CHOCO for coarsely compressed parameters."""
     if settings.entry.mixes == "parameters" and "protocol" not in settings.entry.traits:
-        name, compressor = "mixing", settings.compressor
+        name = "mixing"
+        compressor = settings.compressor
     else:
-        name, compressor = "parameter_mixing", settings.parameter_compressor or settings.compressor
+        name = "parameter_mixing"
+        compressor = settings.parameter_compressor or settings.compressor
     if _may_change(settings, name) and settings.mixing == "average" and _suits_choco(settings, compressor):
         yield name, Preference("choco", "such coarse compression of parameters needs error feedback")
 

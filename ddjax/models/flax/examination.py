@@ -132,25 +132,31 @@ def examine_model(
     Raises:
       InputError: the model fails for all layouts.
     """
-    failures: dict[tuple[int, ...], tuple[str, Exception]] = {}
+    errors: dict[tuple[int, ...], Exception] = {}
+    messages: dict[tuple[int, ...], str] = {}
     for layout in layouts:
         x = describe_batch(TRACED_BATCH, layout)
         try:
             behavior = _examine(functools.partial(make, layout), x, layout, expected, checks_layout=len(layouts) > 1)
-            if failures:
+            if errors:
                 note = f"gets the inputs in the shape {_format_shape(layout)}"
                 behavior = behavior._replace(notes=(note, *behavior.notes))
             return behavior
         except InputError as error:
-            failures[layout] = f"model {name!r}: {error}", error
+            errors[layout] = error
+            messages[layout] = f"model {name!r}: {error}"
         except Exception as error:  # of any type, from the user's code
             inputs = format_arrays(x) if expected.keeps_outputs or isinstance(x, dict) else _format_shape(layout)
-            failures[layout] = f"model {name!r} fails for inputs {inputs}: {_explain(error)}", error
+            errors[layout] = error
+            messages[layout] = f"model {name!r} fails for inputs {inputs}: {_explain(error)}"
     # A wrong layout causes errors of its own, which would hide the real one.
-    real_failures = {layout: pair for layout, pair in failures.items() if not isinstance(pair[1], _LayoutError)}
-    layout, (message, cause) = next(iter((real_failures or failures).items()))
-    if len(layout) == 2 and (image := (*layout, 1)) in real_failures:  # the model may expect sequences or images
-        reason = _explain(real_failures[image][1])
+    plausible = [layout for layout in layouts if not isinstance(errors[layout], _LayoutError)]
+    reported = (plausible or layouts)[0]
+    message = messages[reported]
+    cause = errors[reported]
+    image = (*reported, 1)
+    if len(reported) == 2 and image in plausible:  # the model may expect sequences or images
+        reason = _explain(errors[image])
         if reason != _explain(cause):
             message += f"; as images {_format_shape(image)}: {reason}"
     raise InputError(message) from cause
