@@ -278,7 +278,8 @@ def _draw_learning_curves(groups: Groups, metric: str) -> Figure:
                 "y" if score == metric and AXES[metric][1] == "log" else ""
             )
             panels.append(Panel("", axes, lines, "", logarithmic, percent="y" if is_percentage(score) else ""))
-    devices = "a sample of the devices" if any(flags.get("eval_devices") for flags in settings) else "devices"
+    is_sampled = any(f"{metric}_sampling_error" in curve for curve in means)
+    devices = "a sample of the devices" if is_sampled else "devices"
     key = f"mean over {devices}; bands reach to the worst and the best device"
     return draw_figure(panels, "page", columns=2, key=key)
 
