@@ -93,8 +93,7 @@ def cmfd(
         targets = net.mix(s, rule=_mean_of_neighbors, name="value")
         informed = targets.any((1, 2))
         if by_degree:
-            received = net._network.received
-            degrees = jnp.zeros(len(s)).at[received.pairs()[0]].add(received.links())
+            degrees = jnp.round(1 / net._network.received.uniform().own_weights) - 1
             targets = jnp.concatenate([targets, jnp.broadcast_to(degrees[:, None, None], (*s.shape[:2], 1))], -1)
         net._distill(students, net.reference, targets, compare, 1, informed)
 

@@ -9,7 +9,7 @@ from ddjax.algorithms.registry import ALGORITHMS, AVERAGING
 from ddjax.errors import InputError
 from ddjax.learning import Population, round_keys, single_group
 from ddjax.mixing import check_mixing
-from ddjax.networks.faults import check_faultless
+from ddjax.networks.faults import all_symmetric, check_faultless
 from ddjax.stacked import fill_missing, without_statistics
 from ddjax.types import Algorithm, Device, Info, Mixer, MixerState, Problem, PyTree, Traffic
 
@@ -106,8 +106,7 @@ def exact_diffusion(population: Population, mixer: Mixer) -> Algorithm:
             return
         if problem.network.changes:
             raise InputError("exact_diffusion needs a fixed graph, but this graph changes; use gradient_tracking")
-        (matrix,) = problem.network.sample_matrices()
-        if abs(matrix - matrix.T).max() > 1e-6:
+        if not all_symmetric(problem.network.sample_matrices()):
             raise InputError(
                 "exact_diffusion needs a symmetric mixing matrix; use an undirected graph, or gradient_tracking"
             )

@@ -14,7 +14,7 @@ from ddjax.learning.reference_phase import check_reference_training, train_with_
 from ddjax.mixing.registry import OVER_LINKS
 from ddjax.networks import NetworkRound, check_network
 from ddjax.stacked import expand_like
-from ddjax.types import Algorithm, Device, Info, Problem, Traffic, working_dtype
+from ddjax.types import Algorithm, Device, Info, Problem, Traffic
 
 # Number of examples that are labelled at a time. Soft decisions on a whole large reference set would not fit in memory.
 _BLOCK = 1024
@@ -97,15 +97,14 @@ def fedct_neighbors(population: Population) -> Algorithm:
     """
 
     def vote(labels: jax.Array, network: NetworkRound, classes: int) -> jax.Array:
-        links = network.received.links().astype(working_dtype())
-        uniform = network.received.weighted(jnp.ones(population.size), links)
+        uniform = network.received.uniform()
         vote_fractions = uniform.product_with(jax.nn.one_hot(labels, classes))
         # All weights of a device are 1 / (number of votes that it counts). Division by this weight turns fractions into
         # numbers of votes, up to rounding errors.
         return jnp.round(vote_fractions / uniform.own_weights[:, None, None]).argmax(-1)
 
     def sent(network: NetworkRound) -> Traffic:
-        return Traffic({"labels": network.sent.links()})
+        return Traffic({"labels": network.sent.broadcasts()})
 
     def message_bytes(problem: Problem) -> Traffic:
         return Traffic({"labels": _labels_bytes(population, problem)})

@@ -14,7 +14,7 @@ from ddjax.learning.draws import pad_with_own_example
 from ddjax.learning.reference_phase import check_reference_training, map_devices, train_on_union
 from ddjax.mixing import check_mixing
 from ddjax.mixing.registry import ON_GRAPH
-from ddjax.networks import Links, MixingMatrix, NetworkRound, check_network
+from ddjax.networks import NetworkRound, check_network
 from ddjax.registry import ConfiguredEntry
 from ddjax.types import Algorithm, Device, Info, Learner, Mixer, MixerState, Problem, Traffic, working_dtype
 
@@ -147,8 +147,7 @@ def idkd(
     def homogenize(devices: tuple[Device, ...], problem: Problem, network: NetworkRound, state: State):
         s = population.predict(devices, problem.reference[:])
         confident = in_distribution(devices, problem) if calibrated else s.max(-1) > confidence_threshold
-        received = network.received
-        uniform = received.weighted(jnp.ones(population.size), received.links().astype(s.dtype))
+        uniform = network.received.uniform()
         # A device's weights are equal, so the product has two means over its neighbourhood: of `s * confident` and of
         # `confident`. Their ratio is the mean of `s` over the confident devices.
         means = uniform.product_with(
@@ -158,10 +157,10 @@ def idkd(
         confident_fraction = means[..., -1:]
         labelled = confident_fraction[..., 0] > 0
         labels = jnp.where(labelled[..., None], labels / jnp.where(confident_fraction > 0, confident_fraction, 1), 0)
-        return labels, labelled, _counts_per_link(network.sent, confident.sum(1, dtype=jnp.int32))
+        return labels, labelled, network.sent.broadcasts(confident.sum(1, dtype=jnp.int32))
 
     def keep_labels(devices: tuple[Device, ...], problem: Problem, network: NetworkRound, state: State):
-        return state.labels, state.taken, jnp.zeros_like(network.sent.links())
+        return state.labels, state.taken, network.sent.broadcasts(0)
 
     def round(key: jax.Array, state: State, problem: Problem) -> tuple[State, Info]:
         keys = round_keys(key)
@@ -214,11 +213,6 @@ def roc_threshold(private: jax.Array, count: jax.Array, public: jax.Array) -> ja
     gain = jnp.where(jnp.isfinite(thresholds), gain, 0)  # excludes the padding
     best = (gain >= gain.max() - _ROUNDING).argmax()  # the first of the gains that are maximal up to rounding
     return jnp.where(gain.max() > _ROUNDING, thresholds[best], jnp.inf)
-
-
-def _counts_per_link(matrix: MixingMatrix, counts: jax.Array) -> jax.Array:
-    """Return the number of messages on each link, if device `n` sends `counts[n]` messages to each out-neighbour."""
-    return matrix.links() * (counts[matrix.senders] if isinstance(matrix, Links) else counts)
 
 
 ALGORITHMS.add(

@@ -1,15 +1,19 @@
 """Hashes of datasets, arrays and files, with which a resumed run checks that its data have not changed."""
 
 import hashlib
-from collections.abc import Iterable, Mapping
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
+import scipy.sparse
 
+from ddjax.backend.limits import MOST_DENSE_LINKS
 from ddjax.data.dataset import Dataset
 from ddjax.data.patterns import is_pattern, match_files
 from ddjax.data.rows import iterate_blocks
 from ddjax.data.sparse import MATRIX
+from ddjax.networks.complete import MeanMatrices
 
 
 def digest_dataset(dataset: Dataset, reference: Dataset | None = None) -> str:
@@ -47,12 +51,31 @@ def digest_arrays(arrays: Iterable[np.ndarray]) -> str:
       >>> ddjax.data.digest_arrays([np.zeros((3, 2), np.float32)])  # another shape, another digest
       'c87c8bc166e89b2e'
     """
+    return _digest_blocks((array.shape, array.dtype, iterate_blocks(array)) for array in arrays)
+
+
+def _digest_blocks(arrays: Iterable[tuple[tuple[int, ...], np.dtype, Iterable[np.ndarray]]]) -> str:
     checksum = hashlib.blake2b(digest_size=8)
-    for array in arrays:
-        checksum.update(f"{array.shape} {array.dtype}".encode())
-        for block in iterate_blocks(array):
+    for shape, dtype, blocks in arrays:
+        checksum.update(f"{shape} {dtype}".encode())
+        for block in blocks:
             checksum.update(np.ascontiguousarray(block).view(np.uint8).data)
     return checksum.hexdigest()
+
+
+def digest_matrices(matrices: Sequence[scipy.sparse.csr_array]) -> str:
+    """Compute the digest of mixing matrices; a complete graph has that of its sparse matrix, if one can be built."""
+    if not isinstance(matrices, MeanMatrices):
+        return digest_arrays(part for matrix in matrices for part in (matrix.indptr, matrix.indices, matrix.data))
+    devices = matrices.devices
+    starts = devices * np.arange(devices + 1, dtype=np.int64)
+    if devices * (devices - 1) > MOST_DENSE_LINKS:
+        return digest_arrays([starts])
+    columns = itertools.repeat(np.arange(devices, dtype=np.int64), devices)
+    indptr = starts.shape, starts.dtype, [starts]
+    indices = (devices**2,), starts.dtype, columns
+    weights = (devices**2,), np.dtype(float), matrices.iterate_rows()
+    return _digest_blocks([indptr, indices, weights])
 
 
 def digest_path(path: str | Path) -> str:

@@ -11,6 +11,7 @@ from ddjax.models import MODELS, micro_batch_for
 from ddjax.models.build import resolve_convolution
 from ddjax.models.kernels.operations import explain_broken
 from ddjax.networks import Cycle, Dense, Links
+from ddjax.networks.complete import Complete
 from ddjax.simulation import Simulation
 from ddjax.text.phrases import format_count
 from ddjax.types import PyTree
@@ -19,6 +20,7 @@ _MIXING_STRATEGIES = {
     "dense": "a dense matrix multiplication",
     "gather": "a sparse sum over neighbours",
     "shift": "a sparse sum of circular shifts",
+    "mean": "a mean over all devices",
 }
 _CONVOLUTIONS = {
     "kernels": "compiled CPU kernels for convolutions",
@@ -89,6 +91,8 @@ def _mixing_strategy(simulation: Simulation, messages: PyTree) -> str | None:
     """Name the strategies for multiplying by `W`, joined by `+`; `None` with faults or a new graph in each round."""
     network = simulation.problem.network
     network = network.matrices if isinstance(network, Cycle) else network
+    if isinstance(network, Complete):
+        return "mean"
     if isinstance(network, Dense):
         with jax.set_mesh(simulation.mesh), follow_plan(simulation.plan):
             return network.picked

@@ -46,7 +46,8 @@ def fault_lines(experiment: Experiment) -> Iterator[str]:
         elif name in ("training_rates", "link_rates"):
             rates = getattr(network, name)
             if name == "link_rates":  # of the first graph
-                rates = rates[np.asarray(network.inner.at_round(jax.random.key(0), 0).sent.links()) != 0]
+                first = network.inner.at_round(jax.random.key(0), 0).sent
+                rates = np.asarray(network.find_link_rates(first))[np.asarray(first.links()) != 0]
             detail = f" (mean {rates.mean():.2g}, from {rates.min():.2g} to {rates.max():.2g})"
         texts.append(f"{name} {value}{detail}")
     if texts:

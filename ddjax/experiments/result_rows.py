@@ -110,7 +110,7 @@ def metrics_row(settings: Record, evaluation: Evaluation, reference: int = 0, fa
         "bytes_received_per_device": _mean_count(traffic.received),
         "bytes_received_max": max(traffic.received),
         "bytes_sent_server": traffic.server,
-        "bytes_link_max": traffic.busiest_link,
+        "bytes_link_max": "" if traffic.busiest_link is None else traffic.busiest_link,
         "bytes_reference": reference,
         "device_steps": evaluation.steps,
         **{f"seconds_{profile}": time for profile, time in evaluation.seconds.items()},

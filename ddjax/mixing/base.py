@@ -42,7 +42,7 @@ def mix_in_full_precision(mixer: Mixer) -> Mixer:
 
 def one_message_per_link(network: NetworkRound) -> Traffic:
     """Return the traffic of a round in which each link of the graph carries one message with the sender's value."""
-    return Traffic({"value": network.sent.links()})
+    return Traffic({"value": network.sent.broadcasts()})
 
 
 def payload_shape(x: PyTree) -> tuple[int, ...]:

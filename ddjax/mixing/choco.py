@@ -57,7 +57,7 @@ def choco(compressor: Compressor, step_size: float, initial_step_size: float = 0
             rounds += 1
         mixed = network.received.product(copies)
         x = jax.tree.map(lambda x, mixed, copy: x + (step * (mixed - copy)).astype(x.dtype), x, mixed, copies)
-        return x, MixerState(copies, rounds), Traffic({"difference": network.sent.links()})
+        return x, MixerState(copies, rounds), Traffic({"difference": network.sent.broadcasts()})
 
     def init(x: PyTree, leading: int) -> MixerState:
         start = _copy_common_values if sees_shapes(compressor) else _make_zeros

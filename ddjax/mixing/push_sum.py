@@ -46,7 +46,7 @@ def push_sum() -> Mixer:
         numerator = fill_missing(without_statistics(numerator), jax.tree.map(lambda x: expand_like(weight, x) * x, x))
         weight = network.received.product(weight)
         x = jax.tree.map(lambda u: u / expand_like(weight, u), network.received.product(numerator))
-        return x, MixerState((weight, x)), Traffic({"numerator and weight": network.sent.links()})
+        return x, MixerState((weight, x)), Traffic({"numerator and weight": network.sent.broadcasts()})
 
     def message_bytes(x: PyTree, leading: int) -> Traffic:
         rows = math.prod(jax.tree.leaves(x)[0].shape[1:leading])

@@ -36,6 +36,7 @@ class MixerEntry(ConfiguredEntry):
       rule: `(*arguments) → rule`, which builds an aggregation rule (see `inboxes.mixer_from_rule`) that a server can
         use in place of the mean. `None` unless the mixer has such a rule and treats all senders equally.
       fewest: `(*arguments) → int`, the number of participating devices that a server needs to apply this rule.
+      takes_links: whether `build` has the argument `links`, for a state with an entry per link; see `adaptive`.
     """
 
     uses: tuple[str, ...] = ON_GRAPH
@@ -43,6 +44,7 @@ class MixerEntry(ConfiguredEntry):
     usual: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
     rule: Callable[..., Callable] | None = None
     fewest: Callable[..., int] = lambda *arguments: 1
+    takes_links: bool = False
 
     @property
     def names(self) -> tuple[str, ...]:

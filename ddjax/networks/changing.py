@@ -1,6 +1,7 @@
-"""Time-varying topologies, whose graph changes from round to round."""
+"""Periodic topologies, and the conversion of mixing matrices into a `Network`."""
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -9,7 +10,7 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.errors import InputError
-from ddjax.networks.matrices import Dense, IndexedDense
+from ddjax.networks.matrices import Dense
 from ddjax.networks.network import MixingMatrix, Network, NetworkRound
 from ddjax.types import working_dtype
 
@@ -40,7 +41,7 @@ class Cycle(Network):
         matrix = self.matrices.take(round % self.length)
         return NetworkRound(matrix, matrix)
 
-    def sample_matrices(self) -> list[scipy.sparse.csr_array]:
+    def sample_matrices(self) -> Sequence[scipy.sparse.csr_array]:
         """Return the mixing matrices of all rounds of the cycle as SciPy sparse arrays."""
         return self.matrices.sample_matrices()
 
@@ -55,90 +56,6 @@ class Cycle(Network):
     def ends(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the receivers and senders of the links that carried messages."""
         return self.matrices.ends(counts)
-
-
-@jax.tree_util.register_dataclass
-@dataclasses.dataclass(frozen=True)
-class Relabeled(Network):
-    """Graph whose devices are permuted uniformly at random in each round.
-
-    A perfect matching becomes a uniformly random matching. A random regular graph becomes another random regular graph,
-    but all these graphs are isomorphic.
-
-    Attributes:
-      weights: mixing matrix `[N, N]`, doubly stochastic.
-      senders: `[N, d]` the columns of each row's nonzero entries, including the diagonal, if the graph is sparse and
-        regular; `None` to multiply by the whole matrix.
-    """
-
-    weights: Any
-    senders: Any = None
-
-    changes = draws = True
-
-    @property
-    def devices(self) -> int:
-        """Number of devices `N`."""
-        return self.weights.shape[0]
-
-    def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
-        """Draw a permutation of the devices, and return the matrix with rows and columns in that order."""
-        order = jax.random.permutation(key, self.weights.shape[0])
-        matrix = Dense(jnp.asarray(self.weights)[order[:, None], order])
-        if self.senders is not None:
-            receivers = jnp.arange(self.devices)[:, None]
-            senders = jnp.argsort(order)[jnp.asarray(self.senders)[order]]
-            offsets = jnp.sort((senders - receivers) % self.devices)  # the order of a dense inbox, which breaks ties
-            matrix = IndexedDense(matrix.weights, senders=(receivers + offsets) % self.devices)
-        return NetworkRound(matrix, matrix)
-
-    def sample_matrices(self) -> list[scipy.sparse.csr_array]:
-        """Return the unpermuted mixing matrix as a SciPy sparse array, in a list of length 1."""
-        return Dense(self.weights).sample_matrices()
-
-
-@jax.tree_util.register_dataclass
-@dataclasses.dataclass(frozen=True)
-class ErdosRenyi(Network):
-    """Erdős-Rényi graph that is resampled in each round, with Metropolis-Hastings weights.
-
-    Each link exists with probability `p`. To compute its weights, a device needs the degrees of its neighbours. The
-    messages that would carry these degrees are not counted as traffic.
-
-    Attributes:
-      probability: probability `p` of a link.
-      size: number of devices `N`.
-    """
-
-    probability: Any
-    size: int = dataclasses.field(metadata={"static": True})
-
-    changes = draws = True
-
-    @property
-    def devices(self) -> int:
-        """Number of devices `N`."""
-        return self.size
-
-    def draw(self, key: jax.Array) -> jax.Array:
-        """Draw a doubly stochastic matrix `[N, N]`."""
-        shape = (self.devices, self.devices)
-        above = jnp.triu(jax.random.bernoulli(key, self.probability, shape), 1)
-        adjacency = (above | above.T).astype(float)
-        degree = adjacency.sum(1)
-        matrix = adjacency / (1 + jnp.maximum(degree[:, None], degree))
-        return matrix + jnp.diag(1 - matrix.sum(1))
-
-    def at_round(self, key: jax.Array, round: jax.Array) -> NetworkRound:
-        """Draw the matrix of one round."""
-        matrix = Dense(self.draw(key))
-        return NetworkRound(matrix, matrix)
-
-    def sample_matrices(self, seed: int = 0) -> list[scipy.sparse.csr_array]:
-        """Draw a few mixing matrices as SciPy sparse arrays, from which the spectral gap can be estimated."""
-        draws = int(np.clip(2**22 // self.devices**2, 4, 64))  # at most 32 MiB
-        keys = jax.random.split(jax.random.key(seed), draws)
-        return [scipy.sparse.csr_array(matrix) for matrix in np.asarray(jax.lax.map(self.draw, keys), np.float64)]
 
 
 def as_network(network: Any) -> Network:

@@ -4,6 +4,7 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.errors import InputError, unknown_name_error
+from ddjax.networks.complete import MeanMatrices
 from ddjax.networks.network import Network
 
 STOCHASTIC = {"doubly": (0, 1), "column": (0,), "row": (1,), "links": ()}  # axes along which sums must be 1
@@ -44,6 +45,8 @@ def check_network(network: Network, stochastic: str = "doubly", *, fixed: str = 
     if lossless and network.loses_messages and not network.keeps_mean:
         raise InputError(f"{lossless} needs every message to arrive, but this graph loses messages")
     matrices = network.sample_matrices()
+    if isinstance(matrices, MeanMatrices):
+        return
     for matrix in matrices:
         check_stochastic(matrix, stochastic)
     if not network.draws:

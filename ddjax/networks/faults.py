@@ -1,7 +1,7 @@
 """Faults of a topology: message loss, churn, partial participation and sporadic training."""
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -9,7 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
+from ddjax.backend.limits import MOST_DENSE_LINKS, check_count
 from ddjax.errors import InputError, check_number
+from ddjax.networks.complete import MeanMatrices
 from ddjax.networks.network import MixingMatrix, Network, NetworkRound
 
 _RATES = 4  # number of the random stream of a run from which rates are drawn
@@ -65,8 +67,8 @@ class Faulty(Network):
       training_rates: `[N]` probability that a present device trains in a round. A device that does not train still
         sends and mixes. `None` if all devices train.
       link_rates: for each link between two devices, the probability that it is used in a round, equal in both
-        directions. A link that is not used carries no message. `None` if all links are used. With both `training_rates`
-        and `link_rates`, D-SGD becomes sporadic D-SGD (Zehtabi et al., ICLR 2025).
+        directions; `[N, N]` if the graph is redrawn. A link that is not used carries no message. `None` if all links
+        are used. With both `training_rates` and `link_rates`, D-SGD becomes sporadic D-SGD (Zehtabi et al., ICLR 2025).
       training: `[N]` bool, the devices that train in this round; `None` if all do. `Simulation` draws this mask.
 
     Examples:
@@ -130,13 +132,17 @@ class Faulty(Network):
             reached &= self.present
         if self.link_rates is not None:
             keys = _link_keys(jax.random.fold_in(key, self.devices + 1), receivers, senders)
-            drawn = jax.vmap(jax.random.bernoulli)(keys, self.link_rates.ravel()).reshape(receivers.shape)
+            drawn = jax.vmap(jax.random.bernoulli)(keys, self.find_link_rates(sent).ravel()).reshape(receivers.shape)
             used = drawn if used is None else used & drawn
         if used is not None:
             lossless = received is sent
             sent = sent.thinned(used, self.by_sender)
             received = sent if lossless else received.thinned(used, self.by_sender)
         return FaultyRound(sent, received.thinned(works, self.by_sender) if self.message_loss else received, reached)
+
+    def find_link_rates(self, matrix: MixingMatrix) -> Any:
+        """Return the `link_rates` of the links of one round's matrix, as a per-link array."""
+        return jnp.asarray(self.link_rates)[matrix.pairs()] if self.draws else self.link_rates
 
     def arrivals(self, key: jax.Array, round: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Draw which links work in a round: a mask over the links between devices, and a mask `[N]` for server links.
@@ -148,9 +154,30 @@ class Faulty(Network):
         servers = _link_keys(key, jnp.arange(self.devices), jnp.full(self.devices, self.devices))
         return works(_link_keys(key, receivers, senders)).reshape(receivers.shape), works(servers)
 
-    def sample_matrices(self) -> list[scipy.sparse.csr_array]:
+    def sample_matrices(self) -> Sequence[scipy.sparse.csr_array]:
         """Return the mixing matrices of the underlying fault-free topology, as SciPy sparse arrays."""
         return self.inner.sample_matrices()
+
+    @property
+    def counts_links(self) -> bool:  # type: ignore[override]
+        """Whether the totals of messages tell the links apart."""
+        return self.inner.counts_links
+
+    def tally(self, counts: dict[str, Any], key: jax.Array, round: jax.Array) -> dict[str, Any]:
+        """Convert the per-link counts of a round into totals."""
+        return self.inner.tally(counts, key, round)
+
+    def tally_pairs(self, counts: Any) -> Any:
+        """Convert counts `[N, N]` into totals."""
+        return self.inner.tally_pairs(counts)
+
+    def count_messages(self, counts: Any) -> Any:
+        """Add up totals."""
+        return self.inner.count_messages(counts)
+
+    def list_traffic(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """List the receivers, the senders and the numbers of the messages."""
+        return self.inner.list_traffic(counts)
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
         """Sum per-link message counts by sender, `[N]`."""
@@ -193,14 +220,26 @@ def draw_rates(network: Network, alpha: float, beta: float, seed: int = 0, by_li
 
     key = jax.random.fold_in(jax.random.key(seed), _RATES)
     numbers = jnp.arange(network.devices)
-    ends = network.at_round(key, jnp.int32(0)).sent.pairs() if by_link else (numbers, numbers)
+    ends = list_rated_links(network) if by_link else (numbers, numbers)
     draw = jax.vmap(lambda key: jax.random.bits(key, dtype="uint32"))
     bits = jax.jit(lambda *ends: draw(_link_keys(key, *ends)))(*ends)  # one program compiles faster than many
     return betaincinv(alpha, beta, (np.asarray(bits, float) + 0.5) / 2**32).reshape(ends[0].shape)
 
 
-def all_symmetric(matrices: Iterable[scipy.sparse.csr_array]) -> bool:
+def list_rated_links(network: Network) -> tuple[jax.Array, jax.Array]:
+    """Return the receivers and senders of the links that have `Faulty.link_rates`; a redrawn graph may use any pair."""
+    if not network.draws:
+        return network.at_round(jax.random.key(0), jnp.int32(0)).sent.pairs()
+    remedy = "on a redrawn graph, each pair has a rate; leave out --link_rates, or use fewer devices"
+    check_count(network.devices * (network.devices - 1), MOST_DENSE_LINKS, "rates of links", remedy)
+    receivers, senders = jnp.indices((network.devices, network.devices))
+    return receivers, senders
+
+
+def all_symmetric(matrices: Sequence[scipy.sparse.csr_array]) -> bool:
     """Return whether all matrices are symmetric, up to rounding."""
+    if isinstance(matrices, MeanMatrices):
+        return True
     return all(abs(matrix - matrix.T).max() < 1e-6 for matrix in matrices)
 
 

@@ -194,6 +194,13 @@ class Links(MixingMatrix):
             start += len(slots)
         return groups
 
+    def merge_slots(self) -> jax.Array:
+        """Return the `slots` of all devices as one array `[N, d]`, in the order of the devices."""
+        width = max(slots.shape[1] for slots in self.slots)
+        padding = self.weights.shape[-1]
+        padded = [jnp.pad(x, [(0, 0), (0, width - x.shape[1])], constant_values=padding) for x in self.slots]
+        return padded[0] if self.place is None else jnp.concatenate(padded)[self.place]
+
     def take(self, turn: jax.Array) -> Links:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
         diagonal = jnp.asarray(self.own)
@@ -348,9 +355,12 @@ def _group_link_slots(receivers: np.ndarray, devices: int) -> tuple[tuple[np.nda
 
 def _list_slots(degree: np.ndarray, rows: np.ndarray, width: int, padding: int) -> np.ndarray:
     """List the indices of the incoming links of the devices `rows`, given the in-degrees of all devices."""
-    if width > _UNROLLED:  # `Links.multiply` scans over whole blocks
-        width = math.ceil(width / _UNROLLED) * _UNROLLED
     first = np.cumsum(degree) - degree
-    column = np.arange(width)
+    column = np.arange(round_up_width(width))
     is_link = column < degree[rows, None]
     return np.where(is_link, first[rows, None] + column, padding).astype(np.int32)
+
+
+def round_up_width(width: int) -> int:
+    """Return the number of slots for so many links of a device; `Links.multiply` scans over whole blocks."""
+    return width if width <= _UNROLLED else math.ceil(width / _UNROLLED) * _UNROLLED

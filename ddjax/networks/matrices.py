@@ -11,7 +11,7 @@ import scipy.sparse
 from ddjax.backend import sharding
 from ddjax.backend.plan import current_plan
 from ddjax.networks.hops import circulant_product
-from ddjax.networks.network import Inboxes, MixingMatrix, sum_inboxes
+from ddjax.networks.network import MixingMatrix
 
 
 @jax.tree_util.register_dataclass
@@ -107,30 +107,3 @@ class Dense(MixingMatrix):
         """Return the mixing matrix, or all stacked matrices of a time-varying topology, as a list of SciPy arrays."""
         stack = np.asarray(self.weights, np.float64).reshape(-1, self.devices, self.devices)
         return [scipy.sparse.csr_array(matrix) for matrix in stack]
-
-
-@jax.tree_util.register_dataclass
-@dataclasses.dataclass(frozen=True)
-class IndexedDense(Dense):
-    """Dense matrix that knows where its few links are, for a sparse graph whose links differ in each round.
-
-    Attributes:
-      senders: `[N, d]` each device itself, followed by its in-neighbours.
-    """
-
-    senders: Any = None
-
-    def inboxes(self) -> list[Inboxes]:
-        """Return each device's senders and their weights."""
-        return [Inboxes(jnp.arange(self.devices), self.senders, jnp.take_along_axis(self.weights, self.senders, 1))]
-
-    def multiply(self, x: jax.Array) -> jax.Array:
-        """Compute `W x` within one shard, as a sum over the links if that is faster."""
-        ((_, senders, weights),) = self.inboxes()
-        degree = senders.shape[1] - 1
-        strategy = current_plan().choose_mixing_strategy(self.devices, degree, 1, False, x.dtype.itemsize)
-        return super().multiply(x) if strategy == "dense" else sum_inboxes(x, senders, weights)
-
-    def thinned(self, *arguments: Any, **keywords: Any) -> IndexedDense:
-        """Remove links, as `Dense.thinned` does."""
-        return dataclasses.replace(self, weights=super().thinned(*arguments, **keywords).weights)

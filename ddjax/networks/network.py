@@ -6,7 +6,7 @@ directed link: `[N, N]`, like `W`, for a dense matrix, and `[E]` for a sparse on
 """
 
 import abc
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -17,6 +17,9 @@ from ddjax.backend import sharding
 from ddjax.backend.exchange import put_rows
 from ddjax.stacked import expand_like
 from ddjax.types import PyTree
+
+MOST_PAIRED_DEVICES = 512  # up to which a table of all pairs costs little beside a round
+ALL_RECEIVERS = "all"  # stands for the receivers in a list of traffic that has one entry per sender
 
 
 class NetworkRound(NamedTuple):
@@ -79,6 +82,7 @@ class Network(abc.ABC):
       changes: whether rounds may have different graphs.
       draws: whether the graph of a round is drawn at random.
       loses_messages: whether a message that was sent may be lost.
+      counts_links: whether the totals of messages tell the links apart; see `tally`.
       keeps_mean: whether mixing preserves the mean over devices even if messages are lost.
       training: Boolean mask `[N]` of the devices that train in this round; `None` if all do.
       training_rates: probabilities with which devices train, as in `Faulty`; `None` if all train in every round.
@@ -87,6 +91,7 @@ class Network(abc.ABC):
     changes: bool = False
     draws: bool = False
     loses_messages: bool = False
+    counts_links: bool = True
     keeps_mean: bool = False
     training: Any = None
     training_rates: Any = None
@@ -101,12 +106,31 @@ class Network(abc.ABC):
         """Return the graph of round `round` (a scalar, counted from 0); `key` is the random key of this round."""
 
     @abc.abstractmethod
-    def sample_matrices(self) -> list[scipy.sparse.csr_array]:
+    def sample_matrices(self) -> Sequence[scipy.sparse.csr_array]:
         """Return mixing matrices `[N, N]` that represent the topology, as SciPy sparse arrays in float64.
 
         A static topology returns its one matrix, a periodic topology all its matrices, and a random one a few samples.
         The matrices do not reflect message loss.
         """
+
+    def tally(self, counts: dict[str, Any], key: jax.Array, round: jax.Array) -> dict[str, Any]:
+        """Convert the per-link counts of `at_round(key, round)`, by kind of message, into *totals*.
+
+        Totals can be added over rounds, and the methods below take them. By default, they are the counts themselves.
+        """
+        return counts
+
+    def tally_pairs(self, counts: Any) -> Any:
+        """Convert counts `[N, N]` into totals, if these have another shape."""
+        return counts
+
+    def count_messages(self, counts: Any) -> Any:
+        """Add up totals, which may be traced."""
+        return counts.sum()
+
+    def list_traffic(self, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """List the receivers, the senders and the numbers of the messages; a receiver may be `ALL_RECEIVERS`."""
+        return *self.ends(counts), counts[counts != 0]
 
     def sent_by_device(self, counts: np.ndarray) -> np.ndarray:
         """Sum per-link message counts by sender, `[N]`, on the host."""
@@ -144,6 +168,16 @@ class MixingMatrix(Network):
     @abc.abstractmethod
     def links(self) -> jax.Array:
         """Return a per-link int32 mask of the links whose weight is not 0; no device has a link to itself."""
+
+    def broadcasts(self, counts: Any = 1) -> jax.Array:
+        """Count the messages on each link if device `n` sends `counts[n]`, or `counts`, to each out-neighbour."""
+        if jax.numpy.ndim(counts):
+            counts = counts[self.pairs()[1]]
+        return self.links() * counts
+
+    def uniform(self) -> MixingMatrix:
+        """Return the matrix in which each device weights itself and its in-neighbours equally."""
+        return self.weighted(jax.numpy.ones(self.devices), self.links().astype(float))
 
     @abc.abstractmethod
     def endpoints(self, count: int) -> tuple[jax.Array, jax.Array]:

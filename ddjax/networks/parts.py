@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.networks.faults import FaultyRound
+from ddjax.networks.links import Links
 from ddjax.networks.matrices import Dense
 from ddjax.networks.network import MixingMatrix, NetworkRound
 from ddjax.types import Traffic
@@ -18,7 +19,7 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
 
     Args:
       network: graph of one round.
-      members: `[n]` indices of the devices to keep.
+      members: `[n]` ascending indices of the devices to keep.
       stochastic: `column` if the matrices are column-stochastic; then the weight of a removed link goes to its sender.
         With any other value, the weight goes to the receiver.
 
@@ -36,7 +37,9 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
        [0.   0.33 0.67]]
     """
 
-    def keep(matrix: MixingMatrix) -> Dense:
+    def keep(matrix: MixingMatrix) -> MixingMatrix:
+        if isinstance(matrix, Links):
+            return _keep_links(matrix, members, stochastic == "column")
         weights = matrix.dense()[np.ix_(members, members)]
         links = weights - jnp.diag(jnp.diag(weights))
         return Dense(links + jnp.diag(1 - links.sum(0 if stochastic == "column" else 1)))
@@ -50,6 +53,19 @@ def induced_subgraph(network: NetworkRound, members: np.ndarray, stochastic: str
     )
 
 
+def _keep_links(matrix: Links, members: np.ndarray, by_sender: bool) -> Links:
+    """Renumber the `members` of a sparse graph; the other links keep their places, as loops with the weight 0."""
+    is_member = jnp.asarray(np.isin(np.arange(matrix.devices), members))
+    numbers = jnp.maximum(jnp.cumsum(is_member, dtype=jnp.int32) - 1, 0)
+    is_kept = is_member[matrix.receivers] & is_member[matrix.senders]
+    thinned = matrix.thinned(is_kept, by_sender)
+    receivers = numbers[matrix.receivers]
+    senders = jnp.where(is_kept, numbers[matrix.senders], receivers)
+    order = jnp.argsort(senders).astype(jnp.int32)
+    slots = matrix.merge_slots()[members]
+    return Links(thinned.own[members], thinned.weights, senders, receivers, order, (slots,), None)
+
+
 def traffic_in_full_graph(messages: Traffic, members: np.ndarray, matrix: MixingMatrix) -> Traffic:
     """Convert message counts on the subgraph of the devices `members` into message counts on the full graph.
 
@@ -60,9 +76,10 @@ def traffic_in_full_graph(messages: Traffic, members: np.ndarray, matrix: Mixing
         full_counts = jnp.zeros([matrix.devices] * counts.ndim, counts.dtype)
         return full_counts.at[np.ix_(*[members] * counts.ndim)].set(counts)
 
-    def by_link(counts: jax.Array) -> jax.Array:
-        links = matrix.links()
-        return counts if links.ndim == 2 else counts[matrix.endpoints(len(links))]
+    def extend_links(counts: jax.Array) -> jax.Array:
+        if isinstance(matrix, Links):  # the subgraph has the same list of links
+            return counts
+        return extend(counts) if counts.ndim == matrix.links().ndim else extend(counts)[matrix.pairs()]
 
-    full_counts = jax.tree.map(extend, messages)
-    return full_counts._replace(peer=jax.tree.map(by_link, full_counts.peer))
+    up, down = jax.tree.map(extend, (messages.up, messages.down))
+    return Traffic(jax.tree.map(extend_links, messages.peer), up, down)

@@ -11,6 +11,7 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.errors import InputError
+from ddjax.networks.complete import MeanMatrices
 
 # Largest number of devices for dense eigenvalue methods, which take seconds at this size. For more devices, iterative
 # methods use the settings on the next line.
@@ -37,6 +38,8 @@ def spectral_gap(matrices: Matrices, drawn: bool = False) -> float | None:
       The gap, or `None` if the matrices are neither row- nor column-stochastic, or if the eigenvalue solver did not
       converge. The latter can happen on an irregular graph that has thousands of devices and mixes very slowly.
     """
+    if isinstance(matrices, MeanMatrices):
+        return 1.0
     rounds = len(matrices)
     devices = matrices[0].shape[0]
     if devices == 1:
@@ -76,6 +79,8 @@ def largest_consensus_step_size(matrices: Matrices) -> float:
       InputError: if the limit cannot be computed. This happens only with push-sum matrices that change from round to
         round, have more than 2000 rows, or let a push-sum weight fall below 1e-4.
     """
+    if isinstance(matrices, MeanMatrices):
+        return 1.0
     rows, columns = _sum_errors(matrices)
     if rows > 1e-4 and columns < 1e-4:  # beyond rounding
         return _push_sum_limit(matrices)
@@ -87,6 +92,8 @@ def gershgorin_step_size(matrices: Matrices) -> float:
 
     The bound remains valid if weight moves onto the diagonal, as it does when messages are lost.
     """
+    if isinstance(matrices, MeanMatrices):
+        return 2 * matrices.own_weight
     return float(min(2 * matrix.diagonal().min() for matrix in matrices))
 
 

@@ -8,6 +8,7 @@ such as gossip.
 
 from __future__ import annotations  # so that `inspect.signature` needs none of the late imports
 
+import dataclasses
 import functools
 import math
 from collections.abc import Callable, Sequence
@@ -22,14 +23,16 @@ from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.networks import spectrum
 from ddjax.networks.base_graph import base_graph
-from ddjax.networks.changing import Cycle, ErdosRenyi, Relabeled
+from ddjax.networks.changing import Cycle
 from ddjax.networks.checks import check_connected, check_stochastic
+from ddjax.networks.complete import Complete, MeanMatrices
 from ddjax.networks.faults import Faulty, all_symmetric
 from ddjax.networks.hops import hops_if_sparse
 from ddjax.networks.links import Links, from_matrices
 from ddjax.networks.matrices import Dense
 from ddjax.networks.matrix_files import read_matrices
-from ddjax.networks.network import Network
+from ddjax.networks.network import MOST_PAIRED_DEVICES, Network
+from ddjax.networks.redrawn import ErdosRenyi, Relabeled, SparseErdosRenyi
 from ddjax.networks.registry import (
     TOPOLOGIES,
     FileEntry,
@@ -76,6 +79,8 @@ class Topology(NamedTuple):
     @property
     def directed_edges(self) -> float:
         """Number of links that carry a message in a round, averaged over rounds; an undirected edge counts twice."""
+        if isinstance(self.matrices, MeanMatrices):
+            return self.matrices.devices * (self.matrices.devices - 1.0)
         links = [matrix.count_nonzero() - np.count_nonzero(matrix.diagonal()) for matrix in self.matrices]
         return sum(links) / len(links)
 
@@ -125,7 +130,7 @@ def largest_consensus_step_size(network: Network, matrices: Sequence[scipy.spars
 
 PRODUCTS = ("dense", "gather", "shift")  # see `ExecutionPlan.choose_mixing_strategy`
 _ONLY_LINKS = "use --topology=graph:FILE, which takes only the links from a matrix"
-_LISTED_SENDERS = 16  # per device, up to which the product with a redrawn graph is an unrolled sum
+_FEW_DEVICES = 64  # below this number, a dense matrix is fastest for any graph
 
 
 def build_topology(
@@ -189,7 +194,7 @@ def _build_complete(request: Request) -> Topology:
     """Build the complete graph from arrays; NetworkX would need Python objects for each of its `N²` links."""
     is_plain = request.weights in ("", "metropolis_hastings") and MIXING_WEIGHTS.is_builtin("metropolis_hastings")
     if is_plain and request.product in ("", "dense"):
-        return _build_mean(request.devices)
+        return _build_mean(request)
     check_links(request.devices * (request.devices - 1), MOST_DENSE_LINKS // 4)
     links = scipy.sparse.csr_array(~np.eye(request.devices, dtype=bool), dtype=float)
     links.indices = links.indices.astype(np.int64)  # as from NetworkX; the digests of stored runs cover these arrays
@@ -200,15 +205,13 @@ def _build_complete(request: Request) -> Topology:
     return topology_from_matrices([matrix], request)._replace(weights=weights)
 
 
-def _build_mean(devices: int) -> Topology:
-    """Build the complete graph with Metropolis-Hastings weights, with no more memory than its two matrices take."""
-    check_links(devices * (devices - 1), MOST_DENSE_LINKS)
-    weights = np.full((devices, devices), 1 / devices)
-    np.fill_diagonal(weights, 1 - scipy.sparse.csr_array(weights[:1, 1:]).sum(1))  # as `metropolis_hastings` rounds it
-    columns = np.arange(devices, dtype=np.int64)
-    starts = devices * np.arange(devices + 1, dtype=np.int64)
-    matrix = scipy.sparse.csr_array((weights.ravel(), np.tile(columns, devices), starts), weights.shape)
-    return Topology("", "metropolis_hastings", Dense(weights, hops_if_sparse(matrix)), [matrix])
+def _build_mean(request: Request) -> Topology:
+    """Build the complete graph with Metropolis-Hastings weights, which are all equal."""
+    matrices = MeanMatrices(request.devices)
+    if request.devices >= _FEW_DEVICES and not request.product:
+        return Topology("", "metropolis_hastings", Complete(request.devices), matrices)
+    (matrix,) = matrices
+    return Topology("", "metropolis_hastings", Dense(matrix.toarray(), hops_if_sparse(matrix)), [matrix])
 
 
 def build_idle_ring(devices: int, stochastic: str, product: str) -> Topology:
@@ -318,13 +321,16 @@ def is_sparse(matrix: scipy.sparse.csr_array) -> bool:
     The sparse format is used if there are at least 64 devices and at most an eighth of the entries are nonzero. On a
     CPU, a sum over the links of such a matrix was measured to be faster than a dense matrix multiplication.
     """
-    devices = matrix.shape[0]
-    return devices >= 64 and matrix.nnz <= devices**2 / 8
+    return _has_few_entries(matrix.shape[0], matrix.nnz)
+
+
+def _has_few_entries(devices: int, entries: float) -> bool:
+    return devices >= _FEW_DEVICES and entries <= devices**2 / 8
 
 
 def _drawn_weights(request: Request) -> str:
-    if request.product not in ("", "dense"):
-        raise InputError(f"a graph that is drawn in each round needs mixing product 'dense', got {request.product!r}")
+    if request.product == "shift":
+        raise InputError("a graph that is drawn in each round needs mixing product 'dense' or 'gather', got 'shift'")
     if request.weights not in ("", "metropolis_hastings"):
         raise InputError(
             f"a graph that is drawn in each round needs mixing weights 'metropolis_hastings', got {request.weights!r}"
@@ -335,10 +341,13 @@ def _drawn_weights(request: Request) -> str:
 def _relabeled_topology(base: nx.Graph, request: Request) -> Topology:
     weights = _drawn_weights(request)
     matrix = mixing_matrix(base, weights)
-    senders = None
-    if is_sparse(matrix) and matrix.nnz <= _LISTED_SENDERS * request.devices and not request.product:
-        senders = matrix.indices.reshape(request.devices, -1)
-    return Topology("", weights, Relabeled(matrix.toarray(), senders), [matrix])
+    stores_links = request.product == "gather" if request.product else is_sparse(matrix)
+    if not stores_links:
+        check_links(request.devices * (request.devices - 1), MOST_DENSE_LINKS)
+        return Topology("", weights, Relabeled(Dense(matrix.toarray())), [matrix])
+    # These properties of the first graph do not hold for the others, and would tell the programs of seeds apart.
+    links = dataclasses.replace(from_matrices(matrix, form=request.product), by_hop=None, hops=(), reach=0)
+    return Topology("", weights, Relabeled(links), [matrix])
 
 
 def one_peer_exponential(request: Request) -> Topology:
@@ -382,10 +391,21 @@ def fresh_random_regular(request: Request, degree: int) -> Topology:
 
 def fresh_erdos_renyi(request: Request, probability: float) -> Topology:
     """Sample a new Erdős-Rényi graph in each round; each link exists with the given `probability`."""
-    # Each round draws a number for every pair.
-    check_links(request.devices * (request.devices - 1), MOST_DENSE_LINKS // 4)
     weights = _drawn_weights(request)
-    network = ErdosRenyi(np.float64(probability), request.devices)
+    devices = request.devices
+    pairs = devices * (devices - 1)
+    stores_links = devices > MOST_PAIRED_DEVICES and _has_few_entries(devices, probability * pairs)
+    network: ErdosRenyi | SparseErdosRenyi
+    if stores_links and request.product != "dense":
+        check_links(probability * pairs)
+        network = SparseErdosRenyi(probability, devices, request.product)
+    elif request.product == "gather":
+        raise InputError(
+            f"mixing product 'gather' needs more than {MOST_PAIRED_DEVICES} devices and a P of at most 1/8 here"
+        )
+    else:
+        check_links(pairs, MOST_DENSE_LINKS // 4)
+        network = ErdosRenyi(np.float64(probability), devices)
     return Topology("", weights, network, network.sample_matrices(request.seed))
 
 
@@ -471,10 +491,22 @@ _register_topology(
 _register_topology("alternating", alternating, Argument("SPEC+SPEC"))
 
 
+def count_listed_links(network: Any) -> int:
+    """Return the length `E` of the list of links that all rounds share; 0 if the graph is dense or redrawn."""
+    matrix = _find_stored_matrix(network)
+    return matrix.senders.shape[0] if isinstance(matrix, Links) else 0
+
+
+def _find_stored_matrix(network: Any) -> Any:
+    network = network.inner if isinstance(network, Faulty) else network
+    return network.matrices if isinstance(network, Cycle) else network
+
+
 def name_mixing_strategy(network: Any) -> str | None:
     """Say how a product with the matrix is computed on the current mesh; `None` if each round draws a new graph."""
-    network = network.inner if isinstance(network, Faulty) else network
-    network = network.matrices if isinstance(network, Cycle) else network
+    network = _find_stored_matrix(network)
     if isinstance(network, Links):
         return network.picked(network.own)
+    if isinstance(network, Complete):
+        return "mean"
     return network.picked if isinstance(network, Dense) else None

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.errors import InputError
+from ddjax.learning import round_keys
 from ddjax.networks import Network
 from ddjax.types import Traffic
 
@@ -26,13 +27,13 @@ class Bytes(NamedTuple):
       received: bytes that each device received, without lost messages; `N` integers.
       server: bytes that the server sent.
       busiest_link: bytes on the directed link with the most traffic. Each device's uplink to the server and its
-        downlink also count as links.
+        downlink also count as links. `None` on a redrawn graph of more than 512 devices.
     """
 
     sent: tuple[int, ...]
     received: tuple[int, ...]
     server: int
-    busiest_link: int
+    busiest_link: int | None
 
     @property
     def total(self) -> int:
@@ -49,6 +50,13 @@ def check_message_kinds(messages: Traffic, message_bytes: Traffic) -> None:
                 f"a round counts messages of the kind {unknown[0]!r}, but message_bytes has no size for them; it has "
                 f"sizes for: {', '.join(sizes) or 'none'}"
             )
+
+
+def tally_messages(messages: Traffic, network: Network, key: jax.Array, round: jax.Array) -> Traffic:
+    """Return the counts of the round with this `key` in the form that is added over rounds; see `Network.tally`."""
+    if not messages.peer:
+        return messages
+    return messages._replace(peer=network.tally(messages.peer, round_keys(key).graph, round))
 
 
 def add_counts(totals: Traffic, carried: Traffic, messages: Traffic) -> tuple[Traffic, Traffic]:
@@ -124,6 +132,7 @@ def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> 
         links = reduce(operator.add, [counts[kind][used].astype(object) * sizes[kind] for kind in counts])
         return max(links, default=0)
 
+    knows_links = network.counts_links or not messages.peer
     up = total("up")
     down = total("down")
     missed = total("down", prefix=LOST) + total("peer", network.received_by_device, LOST)
@@ -131,7 +140,7 @@ def count_bytes(messages: Traffic, message_bytes: Traffic, network: Network) -> 
         sent=tuple(map(int, up + total("peer", network.sent_by_device))),
         received=tuple(map(int, down + total("peer", network.received_by_device) - missed)),
         server=int(down.sum()),
-        busiest_link=max(map(busiest, ("peer", "up", "down"))),
+        busiest_link=max(map(busiest, ("peer", "up", "down"))) if knows_links else None,
     )
 
 
@@ -139,18 +148,21 @@ def traffic_by_link(messages: Traffic, message_bytes: Traffic, network: Network)
     """Yield one table row for each directed link and each type of message that was sent over it.
 
     A row holds the sender, the receiver, the type, the number of messages and their bytes. The server appears as
-    `"server"`. The arguments are those of `count_bytes`.
+    `"server"`. On a complete or redrawn graph of more than 512 devices, a row may have the receiver `"all"`, and count
+    all messages of its sender. The arguments are those of `count_bytes`.
     """
     for direction, kinds in messages._asdict().items():
         for kind, counts in kinds.items():
-            places = np.nonzero(counts)
+            ends: Any
             if direction == "peer":
-                ends: Any = network.ends(counts)
+                *ends, numbers = network.list_traffic(counts)
             else:
+                (devices,) = np.nonzero(counts)
+                numbers = counts[devices]
                 server = itertools.repeat("server")
-                ends = {"up": (server, *places), "down": (*places, server)}[direction]
+                ends = {"up": (server, devices), "down": (devices, server)}[direction]
             size = getattr(message_bytes, direction)[kind]
-            for receiver, sender, number in zip(*ends, counts[places].tolist(), strict=False):
+            for receiver, sender, number in zip(*ends, numbers.tolist(), strict=False):
                 yield {
                     "sender": str(sender),
                     "receiver": str(receiver),

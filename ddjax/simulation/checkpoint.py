@@ -295,6 +295,7 @@ def rebuild_checkpoint(
     template = Snapshot(state, counts, totals, progress["seconds_train"])
     arrays = arrays_by_path(template)
     shapes, read = migration.upgrade_arrays(progress, arrays, read)
+    shapes, read = migration.upgrade_pairs(shapes, arrays, read, simulation.problem.network)
     for name, leaf in arrays.items():
         if name not in shapes:
             raise InputError(f"{source} lacks the array {name}, which this run needs")

@@ -62,7 +62,7 @@ class EagerSimulation(Simulation):
                     state, info = call_round(*arguments)
                     if any(jnp.isnan(leaf).any() for leaf in jax.tree.leaves((state, info)) if leaf.dtype.kind == "f"):
                         raise InputError(f"round {state.round}: {_find_first_nan(arguments)}")
-                totals = totals.after(info, timing and timing.with_jitter(round_key), self.message_bytes)
+                totals = totals.after(info, round_key, state.round - 1, problem, timing, self.message_bytes)
             return state, totals
 
         self._core = self._core._replace(init=None)

@@ -10,6 +10,7 @@ import numpy as np
 from ddjax.errors import InputError
 from ddjax.learning import draw_without_replacement, round_keys
 from ddjax.learning.draws import count_from_fraction
+from ddjax.networks.faults import list_rated_links
 from ddjax.simulation.accounting import LOST
 from ddjax.stacked import expand_like
 from ddjax.types import Algorithm, Info, Problem, PyTree, Traffic
@@ -93,8 +94,10 @@ def with_faults(algorithm: Algorithm) -> Algorithm:
     def check(problem: Problem) -> None:
         algorithm.check(problem)
         network = problem.network
-        links = jax.eval_shape(lambda network: network.at_round(jax.random.key(0), 0).sent.pairs()[0], network.inner)
-        for name, shape in {"training_rates": (network.devices,), "link_rates": links.shape}.items():
+        shapes: dict[str, tuple[int, ...]] = {"training_rates": (network.devices,)}
+        if network.link_rates is not None:
+            shapes["link_rates"] = jax.eval_shape(list_rated_links, network.inner)[0].shape
+        for name, shape in shapes.items():
             if (rates := getattr(network, name)) is None:
                 continue
             if np.shape(rates) != shape:

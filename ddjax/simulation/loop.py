@@ -73,10 +73,8 @@ def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) ->
         key: jax.Array, state: Any, totals: Totals, problem: Problem, values: Any, timing: Timing | None
     ) -> tuple[Any, Totals]:
         key, noise_key = make_round_keys(key, state.round, problem)
-        state, info = round(key, state, problem, values, noise_key)
-        if timing:
-            timing = timing.with_jitter(key)
-        return state, totals.after(info, timing, message_bytes)
+        after, info = round(key, state, problem, values, noise_key)
+        return after, totals.after(info, key, state.round, problem, timing, message_bytes)
 
     return step
 

@@ -1,6 +1,6 @@
 """Translation of the checkpoints of earlier releases, while they are read.
 
-This part of `experiments.migration` lies in a lower layer, because users open checkpoints through `Checkpoints`.
+This part of `storage.migration` lies in a lower layer, because users open checkpoints through `Checkpoints`.
 """
 
 import math
@@ -12,7 +12,9 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.sharding import place_on_mesh
 from ddjax.errors import InputError
+from ddjax.networks import Network
 from ddjax.simulation.runner import Evaluation
 from ddjax.simulation.simulation import Simulation
 from ddjax.simulation.totals import Snapshot
@@ -25,6 +27,7 @@ _ADDED = re.compile(r"^\.totals|\.rows")
 # The arrays of a method that changed before 0.4. Only studies read the counts, and they have no checkpoints. MARINA
 # computes the gradients that it lacks.
 _OF_METHODS = re.compile(r"\.state\.counts|messages\.|last_gradient")
+_PEER_COUNTS = re.compile(r"\.(messages|totals\.info\.messages|totals\.carried)\.peer\[")
 
 
 def has_first_layout(folder: Path) -> bool:
@@ -65,6 +68,32 @@ def upgrade_arrays(progress: Mapping[str, Any], needed: Mapping[str, Any], read:
 
     shapes = {path: stored[source] for path, source in sources.items()}
     return shapes | {path: list(leaf.shape) for path, leaf in added.items()}, read_upgraded
+
+
+def upgrade_pairs(
+    shapes: Mapping[str, Any], needed: Mapping[str, Any], read: Read, network: Network
+) -> tuple[dict[str, Any], Read]:
+    """Return the shapes and the reader of a checkpoint, without the arrays `[N, N]` that large graphs had until 0.15.
+
+    These were the counts of messages on complete and redrawn graphs, and the state of the mixer `adaptive`.
+    """
+    pairs = [network.devices] * 2
+    changed = {path for path, leaf in needed.items() if shapes.get(path) == pairs and list(leaf.shape) != pairs}
+    changed = {path for path in changed if _PEER_COUNTS.match(path) or ".rest" in path}
+
+    def convert(path: str, array: np.ndarray, leaf: Any) -> Any:
+        if _PEER_COUNTS.match(path):
+            array = network.tally_pairs(array)
+        else:
+            array = array[network.ends(np.ones(leaf.shape))]
+        array = array.astype(leaf.dtype)
+        return array if isinstance(leaf, np.ndarray) else place_on_mesh(array, leaf.sharding)
+
+    def read_upgraded(leaves: dict[str, Any]) -> dict[str, Any]:
+        arrays = read(leaves | {path: np.zeros(pairs, leaves[path].dtype) for path in changed})
+        return arrays | {path: convert(path, arrays[path], leaves[path]) for path in changed}
+
+    return {**shapes, **{path: list(needed[path].shape) for path in changed}}, read_upgraded
 
 
 def _make_zeros(leaf: Any) -> Any:

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from ddjax.backend.purposes import tracing_for
 from ddjax.learning import infer_task
+from ddjax.networks import Network
 from ddjax.simulation.accounting import find_count_limit
 from ddjax.simulation.divergence import init_divergence_monitor, sample_private_rows
 from ddjax.simulation.loop import call_init, call_round, make_step
@@ -41,7 +42,7 @@ def compute_run_metrics(
     def evaluate(state: Any, totals: Totals) -> dict[str, jax.Array]:
         measures = evaluate_algorithm(algorithm, state, problem, None)
         row = {"round": state.round, "diverged": totals.failed.any() | ~measures.finite.all()}
-        return row | _summarize_scores(metric, measures) | _summarize_rounds(totals, sizes)
+        return row | _summarize_scores(metric, measures) | _summarize_rounds(totals, sizes, problem.network)
 
     def train_and_evaluate(carry: tuple[Any, Totals], numbers: jax.Array) -> tuple[Any, dict[str, jax.Array]]:
         carry, _ = jax.lax.scan(step, (carry[0], carry[1]._replace(info=zeros.info, carried=zeros.carried)), numbers)
@@ -75,13 +76,13 @@ def _summarize_scores(metric: str, measures: Measures) -> dict[str, jax.Array]:
     return row | {f"ensemble_{metric}": measures.ensemble_score, "disagreement": measures.disagreement}
 
 
-def _summarize_rounds(totals: Totals, sizes: Traffic) -> dict[str, jax.Array]:
+def _summarize_rounds(totals: Totals, sizes: Traffic, network: Network) -> dict[str, jax.Array]:
     info = totals.info
     messages = jax.tree.map(lambda low, high: low + float(find_count_limit(low)) * high, info.messages, totals.carried)
     steps = info.steps.astype(float).sum()
     sent = [
-        counts[kind].astype(float).sum() * float(size[kind])
-        for counts, size in zip(messages, sizes, strict=True)
+        add_up(counts[kind].astype(float)) * float(size[kind])
+        for add_up, counts, size in zip((network.count_messages, jnp.sum, jnp.sum), messages, sizes, strict=True)
         for kind in counts
     ]
     losses = {"loss": info.loss, "distillation_loss": info.distillation_loss}

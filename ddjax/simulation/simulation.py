@@ -29,7 +29,7 @@ from ddjax.backend.waits import waiting_for
 from ddjax.errors import DivergedError
 from ddjax.learning.sealing import seal_problem
 from ddjax.networks import Faulty
-from ddjax.simulation.accounting import check_message_kinds
+from ddjax.simulation.accounting import check_message_kinds, tally_messages
 from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor
 from ddjax.simulation.evaluation import EvaluationInputs, evaluate_models, expand_results, prepare_evaluation
 from ddjax.simulation.faults import with_faults
@@ -184,6 +184,8 @@ class Simulation:
         self._evaluation_inputs = self._place(prepare_evaluation(self.problem))
         info = self.traced.out_info[1]
         check_message_kinds(info.messages, self.message_bytes)
+        messages = jax.eval_shape(tally_messages, info.messages, tree_shapes(self.problem.network), key, state.round)
+        info = info._replace(messages=messages)
         self.timing = timing and self._place(timing)
         self.shapes = Snapshot(state, info.messages, infer_totals_shapes(info, timing), 0.0)
         self._compile(self.traced)

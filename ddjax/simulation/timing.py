@@ -11,6 +11,7 @@ import numpy as np
 
 from ddjax.algorithms.events import Activity
 from ddjax.backend.sharding import to_host
+from ddjax.networks import MixingMatrix
 from ddjax.simulation.accounting import LOST
 from ddjax.types import MISSED, RELAYED, Info, Traffic
 
@@ -70,7 +71,7 @@ class Timing:
       compute_watts: `[N, P]` power while a device computes.
       radio_watts: `[N, P]` power while a device sends or receives.
       links: receivers and senders `[E]` of the links, sorted by receiver; `None` if message counts are dense `[N, N]`
-        arrays.
+        arrays, if they are one row `[1, N]` for all receivers, or if each round draws its links.
       digest: `[N, P]` seconds per round that a device needs to learn from the messages that it receives, in addition to
         its optimizer steps; `None` if this takes no time.
       order: order of the stages of a round. The computing stages are `steps`, `phase` and `digest`. The communication
@@ -106,6 +107,11 @@ class Timing:
         factor = jnp.exp(self.jitter * noise - self.jitter**2 / 2)
         computing = {name: getattr(self, name) for name in ("step", "phase", "digest", "work")}
         return dataclasses.replace(self, **jax.tree.map(lambda seconds: seconds * factor, computing))
+
+    def with_links(self, matrix: MixingMatrix) -> Timing:
+        """Return the `Timing` of a round whose messages travel along the links of this matrix."""
+        receivers, senders = matrix.pairs()
+        return dataclasses.replace(self, links=(receivers, senders)) if receivers.ndim == 1 else self
 
     def select_work(self, operations: Sequence[Any]) -> tuple[Any, ...]:
         """Return the entries of `Info.operations` that take computing time, with `None` in the other places."""
@@ -180,9 +186,11 @@ class Timing:
 
     def _ends(self, traffic: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Return the bytes `[N, 1]` that each device sends and receives."""
+        devices = len(self.step)
+        if self.links is None and len(traffic) < devices:
+            return traffic.T * (devices - 1), traffic.sum() - traffic.T
         if self.links is None:
             return traffic.sum(0)[:, None], traffic.sum(1)[:, None]
-        devices = len(self.step)
         sent, received = (jax.ops.segment_sum(traffic, ends, devices)[:, None] for ends in reversed(self.links))
         return sent, received
 
@@ -192,10 +200,14 @@ class Timing:
         If `start` is given, return instead the later of `start` and the time at which each device has received all its
         messages.
         """
+        if self.links is None and len(traffic) == len(times):  # a row for all receivers may have filled the diagonal
+            traffic = jnp.fill_diagonal(traffic, 0, inplace=False)
         sent, received = self._ends(traffic)
 
         def latest(values: jax.Array) -> jax.Array:
             """Return, for each device, the maximum of `values` `[N, …]` over the devices that send to it."""
+            if self.links is None and len(traffic) < len(times):
+                return _maximize_over_others(jnp.where(traffic.T > 0, values, -jnp.inf))
             if self.links is None:
                 return jax.lax.map(lambda column: jnp.where(traffic > 0, column, -jnp.inf).max(1), values.T).T
             receivers, senders = self.links
@@ -262,6 +274,13 @@ def _add_messages(parts: Sequence[Any]) -> Traffic:
         for sums, kinds in zip(total, part, strict=True):
             sums.update({kind: sums.get(kind, 0) + counts for kind, counts in kinds.items()})
     return total
+
+
+def _maximize_over_others(values: jax.Array) -> jax.Array:
+    """Return for each row of `values` `[N, P]` the maxima of the other rows."""
+    is_largest = jnp.arange(len(values))[:, None] == values.argmax(0)
+    second = jnp.where(is_largest, -jnp.inf, values).max(0)
+    return jnp.where(is_largest, second, values.max(0))
 
 
 def _count_digests(messages: Traffic, trained: Any, rounds: int) -> tuple[Any, Any]:

@@ -7,11 +7,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.errors import DivergedError, InputError
-from ddjax.simulation.accounting import add_counts
+from ddjax.learning import round_keys
+from ddjax.simulation.accounting import add_counts, tally_messages
 from ddjax.simulation.divergence import FACTOR, DivergenceMonitor
 from ddjax.simulation.timing import Timing
 from ddjax.stacked import tree_shapes
-from ddjax.types import INVALID_TARGETS, Info, Traffic
+from ddjax.types import INVALID_TARGETS, Info, Problem, Traffic
 
 _ACCURATE_STEPS = 1000  # up to which plain sums in float32 keep five digits
 
@@ -52,8 +53,29 @@ class Totals(NamedTuple):
     time_errors: Any = None
     carried: Any = None
 
-    def after(self, info: Info, timing: Timing | None, message_bytes: Traffic) -> Totals:
-        """Return the totals after adding one more round, whose metrics are `info`."""
+    def after(
+        self, info: Info, key: jax.Array, round: jax.Array, problem: Problem, timing: Timing | None, sizes: Traffic
+    ) -> Totals:
+        """Return the totals after adding the round with this `key`, whose metrics are `info`.
+
+        `round` rounds came before it, and `sizes` are the bytes of one message of each kind.
+        """
+        messages = tally_messages(info.messages, problem.network, key, round)
+        totals = self._add_sums(info._replace(messages=messages), timing)
+        if timing is None:
+            return totals
+        timing = timing.with_jitter(key)
+        if problem.network.draws and info.messages.peer:
+            timing = timing.with_links(problem.network.at_round(round_keys(key).graph, round).sent)
+        totals = totals._replace(trained=self.trained + (info.steps > 0))
+        if self.time_errors is None:
+            return totals._replace(times=timing.after(self.times, info, sizes))
+        origin = jnp.where(self.trained.max() > _ACCURATE_STEPS, self.times.max(0), 0)
+        ends = timing.after(self.times - origin + self.time_errors, info, sizes)
+        times, errors = _add_with_error(origin, ends)
+        return totals._replace(times=times, time_errors=errors)
+
+    def _add_sums(self, info: Info, timing: Timing | None) -> Totals:
         watch = self.watch.follow(info)
         failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
         totals = Totals(jax.tree.map(jnp.add, self.info, _keep_timed_work(info, timing)), watch, failed)
@@ -62,15 +84,7 @@ class Totals(NamedTuple):
             totals = totals._replace(info=totals.info._replace(messages=messages), carried=carried)
         if self.loss_errors is not None:
             totals = self._add_losses_accurately(totals, info)
-        if timing is None:
-            return totals
-        totals = totals._replace(trained=self.trained + (info.steps > 0))
-        if self.time_errors is None:
-            return totals._replace(times=timing.after(self.times, info, message_bytes))
-        origin = jnp.where(self.trained.max() > _ACCURATE_STEPS, self.times.max(0), 0)
-        ends = timing.after(self.times - origin + self.time_errors, info, message_bytes)
-        times, errors = _add_with_error(origin, ends)
-        return totals._replace(times=times, time_errors=errors)
+        return totals
 
     def _add_losses_accurately(self, totals: Totals, info: Info) -> Totals:
         sums: dict[str, Any] = {}

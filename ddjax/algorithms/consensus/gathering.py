@@ -115,8 +115,7 @@ def count_messages(mixer: Mixer, array: SentArray, network: NetworkRound, send: 
     if array.is_answer:
         return Traffic(down=by_sender)
     if "central" not in mixer.traits:
-        _, senders = network.sent.pairs()
-        return Traffic({form: network.sent.links() * counts[senders] for form, counts in by_sender.items()})
+        return Traffic({form: network.sent.broadcasts(counts) for form, counts in by_sender.items()})
     if array.rows == "all":
         return Traffic(up=by_sender, down={ANSWER: once})
     arrived = send & _mark_reached(network, devices)[:, None, None]

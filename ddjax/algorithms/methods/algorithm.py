@@ -357,6 +357,7 @@ def _cast(variables: dict[str, jax.Array], like: dict[str, jax.Array]) -> dict[s
 def _select_links(network: NetworkRound, by_sender: bool, mask: Any, senders: Any) -> tuple[Callable, jax.Array]:
     """Return the product with the mixing matrix among the devices of `mask`, and the links that `senders` use."""
     matrix = network.sent
-    (receiving, sending) = network.sent.pairs()
-    matrix = matrix if mask is None else matrix.thinned(mask[receiving] & mask[sending], by_sender)
-    return matrix.product, matrix.links() * (1 if senders is None else senders[sending])
+    if mask is not None:
+        receiving, sending = matrix.pairs()
+        matrix = matrix.thinned(mask[receiving] & mask[sending], by_sender)
+    return matrix.product, matrix.broadcasts(1 if senders is None else senders)

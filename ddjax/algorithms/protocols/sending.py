@@ -359,8 +359,7 @@ class MessageOperations:
 
     def _route(self, direction: str, counts: jax.Array) -> jax.Array:
         """Return the counts on each link, given those `[N]` of each sender or of each receiver of the server."""
-        links = self._network.sent
-        return links.links() * counts[links.pairs()[1]] if direction == "peer" else counts
+        return self._network.sent.broadcasts(counts) if direction == "peer" else counts
 
     def _count(self, direction: str, message: Message, counts: jax.Array) -> None:
         """Count messages under the name of their kind."""

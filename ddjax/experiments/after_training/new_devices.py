@@ -23,7 +23,7 @@ from ddjax.simulation import Evaluation, Simulation
 from ddjax.simulation.blocks import map_in_blocks
 from ddjax.simulation.metrics import score_local_test_sets
 from ddjax.simulation.summaries import format_score
-from ddjax.types import Device, Learner, Problem, working_dtype
+from ddjax.types import Device, Learner, Problem
 
 # `([N, …]) → [M, …]`, the means over the neighbours of each of the `M` new devices.
 Mean = Callable[[jax.Array], jax.Array]
@@ -125,8 +125,7 @@ def _neighbour_averager(
         return lambda x: jnp.broadcast_to(x.mean(0), (len(hosts), *x.shape[1:]))
     last = jnp.maximum(round - 1, 0)
     keys = round_keys(jax.random.fold_in(jax.random.fold_in(run, 1), last))  # those of the last round
-    network = problem.network.at_round(keys.graph, last).sent
-    uniform = network.weighted(jnp.ones(network.devices), network.links().astype(working_dtype()))
+    uniform = problem.network.at_round(keys.graph, last).sent.uniform()
     return lambda x: uniform.product_with(x)[hosts]
 
 

@@ -20,6 +20,7 @@ from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
 from ddjax.networks import Topology
 from ddjax.networks.faults import all_symmetric
+from ddjax.networks.spectrum import gershgorin_step_size
 from ddjax.settings.record import Record
 from ddjax.types import Problem, PyTree, working_dtype
 
@@ -106,7 +107,7 @@ def _estimate_stable_step(probe: _Probe, topology: Topology, traits: Collection[
     contraction, energy, density = probe
     if contraction <= 0:  # no step size is known to be stable
         return 0.01
-    factor = min(2 / 3 + 2 * topology.matrices[0].diagonal().min(), 4 / 3)
+    factor = min(2 / 3 + gershgorin_step_size(topology.matrices), 4 / 3)
     if 2 * density < contraction < 0.05:  # the few largest entries of real differences exceed those of uniform ones
         factor *= 1.25
     step = contraction * factor

@@ -69,7 +69,7 @@ from ddjax.models.build import Constructor
 from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Faulty, Request, Topology
 from ddjax.networks.faults import draw_rates
-from ddjax.networks.topology import build_idle_ring, build_requested_topology
+from ddjax.networks.topology import build_idle_ring, build_requested_topology, count_listed_links
 from ddjax.settings.fields import Role
 from ddjax.settings.parameters import list_arguments, setting_fields
 from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
@@ -125,9 +125,13 @@ def build_mixer(mixes: str, settings: Record, values: Hyperparameters) -> Mixer 
 
 
 def _build_mixer(
-    mixes: str, mixing: str, compressor: str, settings: Record, values: Hyperparameters, width: int = 0
+    mixes: str, mixing: str, compressor: str, settings: Record, values: Hyperparameters, width: int = 0, links: int = 0
 ) -> Mixer:
-    """Build a mixer; `width` is the number of outputs at one position, if the devices send several positions."""
+    """Build a mixer.
+
+    `width` is the number of outputs at one position, if the devices send several positions. `links` is the result of
+    `count_listed_links`.
+    """
     choice = MIXERS.parse(mixing)
     codec = _build_compressor(compressor)
     if codec and mixes != "parameters":
@@ -139,6 +143,8 @@ def _build_mixer(
         parameter: checked if name == "compressor" else _look_up(name, settings, values)
         for parameter, name in list_arguments(select_entry(mixing, MIXERS)).items()
     }
+    if choice.entry.takes_links:
+        arguments["links"] = links
     inner = mix_in_full_precision(choice.build(**arguments))
     if codec and "compressor" not in choice.entry.settings.values():
         inner = encoded(inner, codec)
@@ -429,16 +435,17 @@ def build_algorithm(
         second_group = groups[0]._replace(model=settings.second_model, size=devices.size)
         arguments["_second"] = build_population(settings, problem, outputs, [second_group], values, black=black)
     mixers = {}
+    links = count_listed_links(problem.network)
     if _exchanges_parameters(settings):
         second_values = {**values, "choco_step_size": values["parameter_choco_step_size"]}
         specs = settings.parameter_mixing, settings.parameter_compressor
-        second = _build_mixer("parameters", *specs, settings, second_values)
+        second = _build_mixer("parameters", *specs, settings, second_values, links=links)
         mixers["parameters"] = second
         arguments[entry.parameter_mixer] = senders.through(second)
     first = None
     if entry.mixes:
         width = devices.groups[0].learner.task.width
-        first = _build_mixer(entry.mixes, settings.mixing, settings.compressor, settings, values, width)
+        first = _build_mixer(entry.mixes, settings.mixing, settings.compressor, settings, values, width, links)
     decisions = entry.mixes == "soft_decisions" and infer_task(problem.y) is CLASSIFICATION
     if first and "compressed" in first.traits and devices.groups[0].learner.starts:
         raise InputError("with device_starts, messages can be compressed only by --mixing=choco or by a method")

@@ -12,6 +12,7 @@ import numpy as np
 from ddjax import data
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.data.dataset import INPUT_FIELDS
+from ddjax.data.digests import digest_matrices
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.labels import check_task as check_task_name
 from ddjax.data.metadata import describe_inputs
@@ -562,10 +563,9 @@ def _check_largest_id(settings: Record, dataset: data.Dataset, reference: data.D
 
 def digest_inputs(dataset: data.Dataset, reference: data.Dataset | None, topology: Topology) -> str:
     """Return a digest of the data and of the graph."""
-    arrays = [part for matrix in topology.matrices for part in (matrix.indptr, matrix.indices, matrix.data)]
     key = data.digest_dataset, ObjectKey(dataset), ObjectKey(reference)
     digest = compute_once(key, lambda: data.digest_dataset(dataset, reference))
-    return f"data {digest}, graph {data.digest_arrays(arrays)}"
+    return f"data {digest}, graph {digest_matrices(topology.matrices)}"
 
 
 def file_digests(settings: Record) -> dict[str, str]:

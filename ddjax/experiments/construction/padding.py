@@ -160,7 +160,7 @@ def _pad_network(problem: Problem) -> Problem:
 
 def _ignores_added_links(problem: Problem, algorithm: Algorithm) -> bool:
     """Return whether an algorithm keeps nothing per link, and no mixer looks at the padded list of a device's links."""
-    if any("by_link" in mixer.traits for mixer in algorithm.mixers.values()):
+    if any(mixer.traits & {"by_link", "compares"} for mixer in algorithm.mixers.values()):
         return False
 
     def infer_state(problem: Problem) -> Any:

@@ -62,7 +62,9 @@ def build_timing(
     def seconds(flops: np.ndarray) -> np.ndarray:
         return table(lambda profile: flops / profile.gflops / 1e9)
 
-    links = jax.eval_shape(lambda key: problem.network.at_round(key, jnp.int32(0)).sent.links(), jax.random.key(0))
+    network = problem.network
+    links = jax.eval_shape(lambda key: network.at_round(key, jnp.int32(0)).sent.broadcasts(), jax.random.key(0))
+    has_fixed_list = links.ndim == 1 and not network.draws
     return Timing(
         names=tuple(profiles),
         step=seconds(step),
@@ -72,7 +74,7 @@ def build_timing(
         latency=table(lambda profile: profile.latency_ms / 1e3),
         compute_watts=table(lambda profile: profile.compute_watts),
         radio_watts=table(lambda profile: profile.radio_watts),
-        links=problem.network.ends(np.ones(links.shape)) if len(links.shape) == 1 else None,
+        links=network.ends(np.ones(links.shape)) if has_fixed_list else None,
         digest=seconds(digest),
         order=order,
         parts=parts,

@@ -7,6 +7,7 @@ from typing import Any
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.learning import OPTIMIZERS
+from ddjax.networks.network import MOST_PAIRED_DEVICES
 from ddjax.schedules import name_time_constant
 from ddjax.settings.settings import SCHEDULE_SETTINGS
 
@@ -104,3 +105,10 @@ def name_earlier_time_constants(flags: Mapping[str, Any]) -> dict[str, str]:
 def keep_whole_reference(flags: Mapping[str, Any], revision: int) -> dict[str, bool]:
     """Return the setting with which a run of 0.14 keeps paying for the whole reference set before its first round."""
     return {"send_whole_reference": True} if revision < 15 and flags.get("draws_per_example") else {}
+
+
+def keep_dense_draws(flags: Mapping[str, Any], revision: int) -> dict[str, str]:
+    """Return the setting with which a large run of 0.15 keeps drawing a number for each pair of its devices."""
+    is_redrawn = (flags.get("topology") or "").startswith("fresh_erdos_renyi:")
+    is_large = is_redrawn and flags["devices"] > MOST_PAIRED_DEVICES
+    return {"mixing_product": "dense"} if revision < 16 and is_large else {}

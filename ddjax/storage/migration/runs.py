@@ -33,6 +33,7 @@ from ddjax.storage.migration.defaults import (
     CONSTANT_RATE,
     find_earlier_defaults,
     has_halved_limit,
+    keep_dense_draws,
     keep_whole_reference,
     name_earlier_time_constants,
 )
@@ -73,7 +74,11 @@ def upgrade_config(stored: Mapping[str, Any]) -> dict[str, Any]:
     if "origins" not in config:
         config |= {**_record_origins(config, origin.defaults), "format": FORMAT, ORIGIN: origin._asdict()}
         config.pop("picked")
-    if earlier := keep_whole_reference(config["flags"], config["revision"]):
+    earlier = {
+        **keep_whole_reference(config["flags"], config["revision"]),
+        **keep_dense_draws(config["flags"], config["revision"]),
+    }
+    if earlier:
         origins = list_origins({name: Decision(value, Origin.STORED) for name, value in earlier.items()})
         config |= {"flags": config["flags"] | earlier, "origins": config["origins"] | origins}
     config = fill_flags(config)

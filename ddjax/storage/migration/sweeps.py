@@ -24,6 +24,7 @@ from ddjax.storage.migration.defaults import (
     find_earlier_defaults,
     has_estimates,
     has_halved_limit,
+    keep_dense_draws,
     keep_derived_values,
     keep_whole_reference,
     name_earlier_time_constants,
@@ -61,6 +62,7 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     origin = read_origin(stored, next(iter(stored["cells"].values()), {}))
     plan = dict(stored) if "format" in stored else _translate_plan(stored, folder, origin)
     plan["cells"] = {name: values | name_earlier_time_constants(values) for name, values in plan["cells"].items()}
+    plan = _keep_dense_draws(plan)
     if origin.format == FORMAT:
         return _keep_defaults_of_14(plan) if plan["revision"] < 15 else plan
     cells = {name: dict(values) for name, values in plan["cells"].items()}
@@ -78,6 +80,17 @@ def upgrade_plan(stored: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     if "presets" in plan:
         plan["presets"] = drop_class_thresholds(plan["presets"])
     return plan | {"cells": cells, KEPT: restored, "format": FORMAT, ORIGIN: origin._asdict()}
+
+
+def _keep_dense_draws(plan: Mapping[str, Any]) -> dict[str, Any]:
+    """Let the large runs of a plan from 0.15 keep the graphs that `fresh_erdos_renyi` drew."""
+    changes = {name: keep_dense_draws(values, plan.get("revision", 0)) for name, values in plan["cells"].items()}
+    if not any(changes.values()):
+        return dict(plan)
+    cells = {name: values | changes[name] for name, values in plan["cells"].items()}
+    earlier = plan.get(KEPT, {})
+    restored = {name: [*dict.fromkeys([*earlier.get(name, ()), *changes[name]])] for name in cells}
+    return {**plan, "cells": cells, KEPT: restored}
 
 
 def _keep_defaults_of_14(plan: Mapping[str, Any]) -> dict[str, Any]:
