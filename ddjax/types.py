@@ -42,7 +42,8 @@ class Problem(NamedTuple):
       x: `[M, …]` private inputs of all devices, pooled.
       y: `[M]` labels, integers in `[0, K)`, or `[M, K]` floating-point regression targets.
       private_indices: `[N, n_max]`; row `n` lists the indices into `x` of the examples of device `n`, followed by
-        padding.
+        padding. If a few devices have far more examples than the others, this is a `backend.offsets.Offsets`, which
+        can be used like the array, but takes no memory for the padding.
       private_counts: `[N]` number of examples that each device holds, which may differ between devices. The remaining
         entries of `private_indices` are padding.
       reference: `[R, …]` inputs of the reference set, also known as the public or proxy dataset.
@@ -71,7 +72,7 @@ class Problem(NamedTuple):
 
     x: jax.Array
     y: jax.Array
-    private_indices: jax.Array
+    private_indices: Any
     private_counts: jax.Array
     reference: jax.Array
     network: Any
@@ -255,7 +256,8 @@ class Traffic(NamedTuple):
 
     Attributes:
       peer: from device to device. Counts are `[N, N]`, with the receiver as row and the sender as column. If the graph
-        is an edge list (`networks.Links`), counts are `[E]`, one for each link.
+        is an edge list (`networks.Links`), counts are `[E]`, one for each link of `at_round(keys.graph, round)`. On a
+        large complete graph, `MixingMatrix.broadcasts` gives one row `[1, N]` for all receivers.
       up: from a device to the server, `[N]`.
       down: from the server to a device, `[N]`.
     """

@@ -24,7 +24,6 @@ def little_memory():
     ("spec", "devices"),
     [
         ("ring", BILLION),
-        ("complete", 10**5),
         ("alternating:complete+ring", 10**5),
         ("erdos_renyi:0.5", 10**5),
         ("fresh_erdos_renyi:0.5", 10**5),

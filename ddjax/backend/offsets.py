@@ -77,7 +77,7 @@ def _is_numbers(index: Any) -> bool:
 
 
 def tabulate_rows(counts: np.ndarray) -> np.ndarray | Offsets:
-    """Number the rows of devices with these `counts` `[N]` in order; return a table that is padded with 0, if small."""
+    """Give devices with these `counts` `[N]` consecutive rows; a small table is an array that is padded with 0."""
     starts = np.cumsum(counts, dtype=np.int32) - counts
     width = int(counts.max())
     if len(counts) * width > max(_SMALL_TABLE, _MOST_PADDING * int(counts.sum())):

@@ -5,7 +5,7 @@ The private examples of a simulated device are stored on the accelerator (shard)
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,8 +14,10 @@ import numpy as np
 from jax.sharding import Mesh
 
 from ddjax.backend import sharding
+from ddjax.backend.array_view import ArrayView
 from ddjax.backend.exchange import take_rows
 from ddjax.backend.memo import ObjectKey, compute_once
+from ddjax.backend.offsets import Offsets, list_positions, list_rows
 from ddjax.backend.sharding import AXIS
 from ddjax.backend.unstable import is_tracer
 from ddjax.stacked import tree_shapes
@@ -25,8 +27,8 @@ _SHARED_NUMBERS = 2**25  # larger arrays would push their own dataset out of a s
 
 
 @jax.tree_util.register_dataclass
-@dataclasses.dataclass(frozen=True)
-class Examples:
+@dataclasses.dataclass(frozen=True, eq=False)
+class Examples(ArrayView):
     """Array of examples `[M, …]` that stores each example as one flat row.
 
     Flat rows save memory on a TPU, which would pad each row of an image's pixels to whole tiles.
@@ -60,11 +62,6 @@ class Examples:
         return (*self.rows.shape[: self.rows.ndim - min(1, len(self.example_shape))], *self.example_shape)
 
     @property
-    def ndim(self) -> int:
-        """Number of axes of the array."""
-        return len(self.shape)
-
-    @property
     def dtype(self) -> np.dtype:
         """Dtype of the array."""
         return self.scaling[0].dtype if self.scaling else self.rows.dtype
@@ -74,9 +71,6 @@ class Examples:
             return rows
         offset, scale = self.scaling
         return (rows.astype(self.dtype) - offset) * (1 / scale)  # a CPU would take longer to divide than to read floats
-
-    def __len__(self) -> int:
-        return self.shape[0]
 
     def __iter__(self) -> Iterator[jax.Array]:
         return iter(self[:])
@@ -90,18 +84,9 @@ class Examples:
         """Return all examples, for functions of `jax.numpy`."""
         return jnp.asarray(self[:])
 
-    def __getattr__(self, name: str) -> Any:
-        """Look up an attribute or a method, such as `mean`, on the array `[M, …]` of all examples."""
-        if name.startswith("_") or name in self.__dataclass_fields__:  # as while an object is copied
-            raise AttributeError(name)
-        return getattr(self.__jax_array__(), name)
-
-    def __eq__(self, value: object) -> Any:
-        if isinstance(value, Examples):  # so that problems of the same shapes are equal
-            return vars(self) == vars(value)
-        return self.__jax_array__() == value
-
     def __getitem__(self, index: Any) -> jax.Array:
+        if isinstance(index, Offsets):
+            index = jnp.asarray(index)
         masks = getattr(index, "dtype", None) == np.dtype(bool)
         if masks or isinstance(index, tuple) or index is None or index is ...:  # such as `x[x > 0]` or `x[:, 0]`
             return self.__jax_array__()[index]
@@ -109,18 +94,6 @@ class Examples:
             index = index - jax.lax.axis_index(AXIS) * len(self)
         rows = self._scale(self.rows[index])
         return rows.reshape(*rows.shape[: rows.ndim - min(1, len(self.example_shape))], *self.example_shape)
-
-
-def _forward_operator(name: str) -> Callable[..., jax.Array]:
-    """Make a method that forwards the operator `name` to the array; Python skips `__getattr__` for operators."""
-    return lambda examples, *operands: getattr(examples.__jax_array__(), name)(*operands)
-
-
-for _name in ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or", "xor"]:
-    setattr(Examples, f"__{_name}__", _forward_operator(f"__{_name}__"))
-    setattr(Examples, f"__r{_name}__", _forward_operator(f"__r{_name}__"))
-for _name in ["lt", "le", "gt", "ge", "ne", "neg", "abs", "invert"]:
-    setattr(Examples, f"__{_name}__", _forward_operator(f"__{_name}__"))
 
 
 def as_flat_examples(x: Any) -> Examples:
@@ -155,6 +128,7 @@ def gather_device_examples(indices: jax.Array, *data: Any) -> tuple[Any, ...]:
       The row numbers `[C, n_max]` of the devices' examples in the collected data, followed by one `Examples` of
       collected rows for each item of `data`.
     """
+    indices = jnp.asarray(indices)
     devices, max_examples = indices.shape
     selection = take_rows([x.rows for x in data], indices)
     arrivals = [jax.lax.collapse(rows, 0, 2) for rows in sharding.pad_to_shards(selection)]
@@ -244,7 +218,7 @@ def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[
     devices of a shard hold more than all `examples`, because they share them, each shard gets one copy of all.
 
     Args:
-      indices: `Problem.private_indices`, an array or a `jax.ShapeDtypeStruct`.
+      indices: `Problem.private_indices`, which may have shapes in place of arrays.
       counts: `Problem.private_counts`, an array or a `jax.ShapeDtypeStruct`. Without actual counts, every device is
         assumed to hold `n_max` examples.
       shards: number of shards.
@@ -255,7 +229,7 @@ def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[
     shard = np.concatenate([np.arange(size) // -(-size // shards) for size in groups])
     sizes = np.full(devices, max_examples) if isinstance(counts, jax.ShapeDtypeStruct) else np.asarray(counts)
     rows = int(np.bincount(shard, sizes, shards).max())
-    if isinstance(indices, jax.ShapeDtypeStruct):
+    if isinstance(jax.tree.leaves(indices)[0], jax.ShapeDtypeStruct):
         return Layout(indices, None, min(rows, examples) * shards, groups)
     if rows > examples:
         stored_rows = np.asarray(indices) + shard[:, None] * examples
@@ -266,11 +240,14 @@ def assign_rows_to_shards(indices: Any, counts: Any, shards: int, groups: tuple[
     first[order] = ends - sizes[order]
     on_shards_before = np.append(0, np.bincount(shard, sizes, shards).cumsum()[:-1]).astype(np.int64)
     first -= on_shards_before[shard]
-    column = np.arange(max_examples)
-    counted = column < sizes[:, None]
-    stored_rows = np.where(counted, (shard * rows + first)[:, None] + column, (shard * rows)[:, None])
+    starts = (shard * rows + first).astype(np.int32)
+    holders, positions = list_positions(sizes)
     source = np.zeros(rows * shards, np.int64)
-    source[stored_rows[counted]] = np.asarray(indices)[counted]
+    source[starts[holders] + positions] = list_rows(indices, sizes)
+    if isinstance(indices, Offsets):
+        return Layout(Offsets(starts, sizes, max_examples), source, rows * shards, groups)
+    column = np.arange(max_examples)
+    stored_rows = np.where(column < sizes[:, None], starts[:, None] + column, (shard * rows)[:, None])
     return Layout(stored_rows.astype(np.int32), source, rows * shards, groups)
 
 

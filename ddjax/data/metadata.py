@@ -6,6 +6,7 @@ from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 import numpy as np
 from scipy import sparse
 
+from ddjax.backend.offsets import list_rows
 from ddjax.data.copies import hash_rows
 from ddjax.data.dataset import TARGET_FIELDS, Dataset
 from ddjax.data.labels import join_names
@@ -246,10 +247,7 @@ def _measure_label_skew(problem: Problem) -> float | None:
     if labels.ndim != 1:
         return None
     counts = np.asarray(problem.private_counts)
-    indices = np.asarray(problem.private_indices)
-    is_held = np.arange(indices.shape[1]) < counts[:, None]
-    rows = indices[is_held]
-    held = labels[rows]
+    held = labels[list_rows(problem.private_indices, counts)]
     devices = np.repeat(np.arange(len(counts)), counts)
     histograms = sparse.coo_array((np.ones(len(held)), (devices, held))).tocsr()
     return float(np.mean(histograms.max(axis=1).toarray().ravel() / counts))

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.offsets import list_rows
 from ddjax.backend.placement import as_flat_examples
 from ddjax.data import references
 from ddjax.data.copies import PRIVACY, find_copies, gather_copies, have_copy_among, put_copies_together
@@ -657,8 +658,7 @@ def pool(problem: Problem) -> Problem:
       >>> ddjax.data.pool(problem).private_counts
       Array([1000], dtype=int32)
     """
-    mask = jnp.arange(problem.private_indices.shape[1]) < problem.private_counts[:, None]
-    rows = problem.private_indices[mask]
+    rows = jnp.asarray(list_rows(problem.private_indices, problem.private_counts))
     private_test = problem.private_test
     if private_test:
         x, y, holders = private_test

@@ -18,12 +18,15 @@ import jax.numpy as jnp
 from ddjax.backend import sharding
 from ddjax.backend.eager import abstract_key, is_eager
 from ddjax.backend.footprint import peak_bytes, unpadded_bytes
+from ddjax.backend.offsets import Offsets
 from ddjax.backend.plan import current_plan
 from ddjax.backend.sharding import map_device_shards
 from ddjax.backend.unstable import open_program
 from ddjax.models import MODELS
 from ddjax.models.sparse import SparseEntry
 from ddjax.types import Learner, PyTree
+
+_PADDED_BYTES = 2**24  # of a CPU's chunk, if a computation may pad each device to a far larger one
 
 
 class Group(NamedTuple):
@@ -83,6 +86,10 @@ class Group(NamedTuple):
         """
         devices = jax.tree.leaves((carried, arguments))[0].shape[0]
         max_chunk = self.chunk or self._fitting(devices, function, carried, *arguments)
+        nodes = jax.tree.leaves(arguments, is_leaf=lambda node: isinstance(node, Offsets))
+        if not current_plan().memory and any(isinstance(node, Offsets) for node in nodes):
+            fitting = _PADDED_BYTES // max(1, _estimate_device_bytes(function, carried, *arguments))
+            max_chunk = min(max_chunk, max(1, fitting))
         if devices <= max_chunk and real_devices is None:
             return function(carried, *arguments)
         size = _choose_even_chunk(devices, max_chunk)
@@ -114,9 +121,14 @@ class Group(NamedTuple):
         """Find the number of devices to vectorize at a time if no chunk size is given."""
         if not (plan := current_plan()).memory:
             return devices
-        shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((1, *leaf.shape[1:]), leaf.dtype), arguments)
-        program = open_program(jax.make_jaxpr(function)(*shapes))
-        return plan.fit_into_memory(devices, peak_bytes(program, size=plan.count_bytes))
+        return plan.fit_into_memory(devices, _estimate_device_bytes(function, *arguments))
+
+
+def _estimate_device_bytes(function: Callable, *arguments: PyTree) -> int:
+    """Estimate the peak memory of a vectorized function for one device."""
+    shapes = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((1, *leaf.shape[1:]), leaf.dtype), arguments)
+    program = open_program(jax.make_jaxpr(function)(*shapes))
+    return peak_bytes(program, size=current_plan().count_bytes)
 
 
 def _choose_even_chunk(devices: int, max_chunk: int) -> int:

@@ -17,6 +17,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 from ddjax.backend.eager import abstract_key, call_on_values_first
 from ddjax.backend.mistakes import locate_function
+from ddjax.backend.offsets import Offsets
 from ddjax.backend.placement import gather_device_examples
 from ddjax.backend.plan import current_plan
 from ddjax.backend.sharding import replicate_stacked, shard_count
@@ -487,6 +488,9 @@ class _DeviceTrainer(NamedTuple):
         if self.learner.protected:  # DP-SGD draws in each step
             return parts
         sizes = self.population.batch_size, self.population.local_epochs
+        reads_all = self.population.local_epochs or not self.population.batch_size
+        if reads_all and isinstance(parts.indices, Offsets):  # the draws would be padded to the largest device
+            return parts
 
         def draw(
             key: jax.Array,
@@ -519,7 +523,7 @@ class _DeviceTrainer(NamedTuple):
             indices, x, y = gather_device_examples(indices, x, y)
             return self.draw_minibatches(group, key, parts._replace(indices=indices)), x, y
         keys, rows, weights = self.draw_minibatches(group, key, parts).minibatches
-        labels = y.rows[indices]
+        labels = y.rows[jnp.asarray(indices)] if self.learner.adjusts else None
         places, x, y = gather_device_examples(rows.reshape(len(rows), -1), x, y)
         return parts._replace(minibatches=(keys, places.reshape(rows.shape), weights), labels=labels), x, y
 
@@ -562,8 +566,17 @@ class _DeviceTrainer(NamedTuple):
             labels = y[self._list_rows(part.indices)] if part.labels is None else part.labels
             frequencies = (class_frequencies(labels, part.size, self.classes),)
 
+        def look_up(number: jax.Array) -> Any:
+            return jax.tree.map(lambda leaf: leaf[number], part.minibatches)
+
+        draw: Callable[[jax.Array], Any] = look_up
+        if part.minibatches is None:
+            options = self.population.batch_size, self.population.local_epochs, part.largest
+            device_key = jax.random.fold_in(shared.key, part.number)
+            draw = make_minibatch_sampler(device_key, part.indices, part.size, *options)
+
         def load(number: jax.Array) -> tuple:
-            key, rows, weight = jax.tree.map(lambda leaf: leaf[number], part.minibatches)
+            key, rows, weight = draw(number)
             return key, (x[rows], y[rows], weight, *frequencies)
 
         return load

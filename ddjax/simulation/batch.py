@@ -19,7 +19,7 @@ from ddjax.simulation.evaluation import EvaluationInputs
 from ddjax.simulation.loop import Course, repeat_rounds, replace_round
 from ddjax.simulation.metrics import Measures
 from ddjax.simulation.programs import Program
-from ddjax.simulation.simulation import Simulation, get_evaluation_inputs, open_core
+from ddjax.simulation.simulation import Simulation, get_evaluation_inputs, judge_suspects, open_core
 from ddjax.simulation.timing import Timing
 from ddjax.simulation.totals import Totals
 from ddjax.stacked import tree_shapes
@@ -122,13 +122,33 @@ class Batch:
         """Copy the state of one run."""
         return self._call(self._programs.take, states, np.int32(run))
 
-    def advance(self, states: Any, totals: Totals, start: int, until: int) -> tuple[Any, Totals, jax.Array]:
+    def advance(self, states: Any, totals: Totals, start: int, until: int) -> tuple[Any, Totals, np.ndarray]:
         """Run the rounds from `start` to `until`, or until all runs have diverged; `states` is donated.
 
         Returns:
           The states, the totals, and the round `[R]` that each run has reached. The totals of a run that diverged stay
           as they were after that round, and its state has no meaning.
         """
+        ends = np.full(self._size, start)
+        while True:
+            is_running = ~np.asarray(totals.failed).any(-1)
+            states, totals, reached = self._run_loop(states, totals, start, until)
+            ends = np.where(is_running, reached, ends)
+            is_suspected = jax.device_get(totals.watch).suspects.any(-1) & is_running
+            if not is_suspected.any():
+                return states, totals, ends
+            totals = self._judge(states, totals, np.flatnonzero(is_suspected))
+            start = int(ends.max())
+
+    def _judge(self, states: Any, totals: Totals, runs: np.ndarray) -> Totals:
+        """Decide which suspects of these runs have diverged."""
+        totals = jax.device_get(totals)
+        by_run = [jax.tree.map(operator.itemgetter(run), totals) for run in range(self._size)]
+        for run in runs:
+            by_run[run] = judge_suspects(self._simulations[run], self.take(states, run), by_run[run])
+        return stack_totals(by_run)
+
+    def _run_loop(self, states: Any, totals: Totals, start: int, until: int) -> tuple[Any, Totals, jax.Array]:
         bounds = np.int32(start), np.int32(until)
         inputs = self._inputs, self._constants, self._first.plan.choose_loops(until - start)
         return self._call(self._programs.advance, states, self.place(totals), *bounds, *inputs)

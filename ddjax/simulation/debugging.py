@@ -55,7 +55,7 @@ class EagerSimulation(Simulation):
         def advance(
             key: jax.Array, state: Any, totals: Totals, problem: Problem, _: Any, until: Any, timing: Any, loops: Any
         ):
-            while state.round < until and not totals.failed.any():
+            while state.round < until and not (totals.failed | totals.watch.suspects).any():
                 round_key, noise_key = make_round_keys(jax.random.fold_in(key, 1), state.round, problem)
                 arguments = algorithm, round_key, state, problem, noise_key
                 with _eagerly():

@@ -1,7 +1,7 @@
 """A fixed random sample of the devices, to which an evaluation is limited."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from ddjax.backend.exchange import take_rows
+from ddjax.errors import InputError
 from ddjax.learning.prediction import GroupModels, find_models, predict_groups
 
 _STREAM = 7  # separates this draw from those of training, which use smaller numbers
@@ -41,7 +42,7 @@ class DeviceSample(NamedTuple):
             chosen = _choose_lowest(ranks, self.size)
             return chosen, lambda x: predict(x)[chosen]
         bounds = np.cumsum([0, *(group.size for group in models)])
-        counts = np.diff(np.rint(bounds * self.size / devices).astype(int))
+        counts = _divide_sample(self.size, bounds)
         numbers = []
         sampled = []
         for group, start, count in zip(models, bounds, counts.tolist(), strict=False):
@@ -50,6 +51,22 @@ class DeviceSample(NamedTuple):
                 numbers.append(start + members)
                 sampled.append(_take_models(group, members))
         return jnp.concatenate(numbers), partial(predict_groups, sampled)
+
+
+def _divide_sample(size: int, bounds: np.ndarray) -> np.ndarray:
+    """Return the places of each group in a sample; `bounds` has the first device of each group, and their total."""
+    return np.diff(np.rint(bounds * size / bounds[-1]).astype(int))
+
+
+def check_sample_size(size: int, groups: Sequence[int]) -> None:
+    """Raise `InputError` if a sample would have no device of one of the groups, which have these sizes."""
+    bounds = np.cumsum([0, *groups])
+    if not _divide_sample(size, bounds).all():
+        enough = min(bounds[-1], bounds[-1] // min(groups) + 1)
+        raise InputError(
+            f"--eval_devices={size} would leave out a model that only {min(groups):,} of the {bounds[-1]:,} devices "
+            f"have; use --eval_devices={enough} or more"
+        )
 
 
 def _choose_lowest(ranks: jax.Array, count: int) -> jax.Array:

@@ -39,7 +39,7 @@ def prepare_evaluation(problem: Problem) -> EvaluationInputs:
     if isinstance(problem.private_counts, jax.ShapeDtypeStruct):
         rows = jax.eval_shape(sample_private_rows, *holdings)
     else:
-        rows = sample_private_rows(*map(sharding.to_host, holdings))
+        rows = sample_private_rows(*jax.tree.map(sharding.to_host, holdings))
     return EvaluationInputs(class_weights(problem.y_test), rows)
 
 

@@ -82,10 +82,15 @@ def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) ->
 def repeat_rounds(
     run_round: Callable[[Course], Course], course: Course, until: jax.Array, loops: tuple[int, ...]
 ) -> Course:
-    """Run rounds up to the number `until`, in blocks of each length in `loops`; stop once all runs have diverged."""
+    """Run rounds up to the number `until`, in blocks of each length in `loops`.
+
+    Stop once all runs have diverged, or one of the others has a suspect (see `DivergenceMonitor`).
+    """
 
     def has_room(length: int, course: Course) -> jax.Array:
-        return (until - course.round >= length) & ~course.totals.failed.any(-1).all()
+        has_failed = course.totals.failed.any(-1)
+        awaits_verdict = course.totals.watch.suspects.any(-1) & ~has_failed
+        return (until - course.round >= length) & ~has_failed.all() & ~awaits_verdict.any()
 
     def run_block(length: int, course: Course) -> Course:
         if length == 1:

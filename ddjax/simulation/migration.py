@@ -82,10 +82,8 @@ def upgrade_pairs(
     changed = {path for path in changed if _PEER_COUNTS.match(path) or ".rest" in path}
 
     def convert(path: str, array: np.ndarray, leaf: Any) -> Any:
-        if _PEER_COUNTS.match(path):
-            array = network.tally_pairs(array)
-        else:
-            array = array[network.ends(np.ones(leaf.shape))]
+        is_count = _PEER_COUNTS.match(path)
+        array = network.tally_pairs(array) if is_count else array[network.ends(np.ones(leaf.shape))]
         array = array.astype(leaf.dtype)
         return array if isinstance(leaf, np.ndarray) else place_on_mesh(array, leaf.sharding)
 

@@ -12,7 +12,7 @@ from ddjax.backend.purposes import tracing_for
 from ddjax.learning import infer_task
 from ddjax.networks import Network
 from ddjax.simulation.accounting import find_count_limit
-from ddjax.simulation.divergence import init_divergence_monitor, sample_private_rows
+from ddjax.simulation.divergence import init_divergence_monitor, measure_typical_losses, sample_private_rows
 from ddjax.simulation.loop import call_init, call_round, make_step
 from ddjax.simulation.metrics import Measures, evaluate_algorithm
 from ddjax.simulation.totals import Totals
@@ -45,8 +45,10 @@ def compute_run_metrics(
         return row | _summarize_scores(metric, measures) | _summarize_rounds(totals, sizes, problem.network)
 
     def train_and_evaluate(carry: tuple[Any, Totals], numbers: jax.Array) -> tuple[Any, dict[str, jax.Array]]:
-        carry, _ = jax.lax.scan(step, (carry[0], carry[1]._replace(info=zeros.info, carried=zeros.carried)), numbers)
-        return carry, evaluate(*carry)
+        totals = carry[1]._replace(info=zeros.info, carried=zeros.carried)
+        (state, totals), _ = jax.lax.scan(step, (carry[0], totals), numbers)
+        totals = totals.judge(measure_typical_losses(algorithm, state, problem, sample))
+        return (state, totals), evaluate(state, totals)
 
     state = call_init(algorithm, key, problem)
     sample = sample_private_rows(problem.private_counts, problem.private_indices)

@@ -30,7 +30,7 @@ from ddjax.errors import DivergedError
 from ddjax.learning.sealing import seal_problem
 from ddjax.networks import Faulty
 from ddjax.simulation.accounting import check_message_kinds, tally_messages
-from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor
+from ddjax.simulation.divergence import DivergenceMonitor, init_divergence_monitor, measure_typical_losses
 from ddjax.simulation.evaluation import EvaluationInputs, evaluate_models, expand_results, prepare_evaluation
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.loop import Course, call_init, call_round, make_step, repeat_rounds, replace_round
@@ -462,6 +462,15 @@ class Simulation:
         return state, totals
 
     def _run_until(self, key: jax.Array, state: Any, totals: Totals, until: int) -> tuple[Any, Totals]:
+        while True:
+            state, totals = self._run_loop(key, state, totals, until)
+            if not jax.device_get(totals.watch).suspects.any():
+                return state, totals
+            totals = judge_suspects(self, state, totals)
+            if np.asarray(totals.failed).any():
+                return state, totals
+
+    def _run_loop(self, key: jax.Array, state: Any, totals: Totals, until: int) -> tuple[Any, Totals]:
         state = self._place(state, self.layout)
         rounds = int(until) - int(state.round) if self.plan.block > 1 else 0
         with jax.set_mesh(self.mesh):
@@ -506,6 +515,15 @@ class Simulation:
 def open_core(simulation: Simulation) -> Core:
     """Return the parts of a simulation that batches, studies and `make_run_function` need."""
     return simulation._core
+
+
+def judge_suspects(simulation: Simulation, state: Any, totals: Totals) -> Totals:
+    """Decide by their models which suspects of the divergence monitor have diverged."""
+    return simulation.apply(_judge, state, simulation._evaluation_inputs.rows, simulation._place(totals))
+
+
+def _judge(algorithm: Algorithm, state: Any, problem: Problem, rows: jax.Array, totals: Totals) -> Totals:
+    return totals.judge(measure_typical_losses(algorithm, state, problem, rows))
 
 
 def precompile(simulation: Simulation, *programs: ProgramName) -> None:

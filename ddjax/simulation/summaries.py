@@ -117,9 +117,9 @@ def score_statistics(metric: str, kind: str, score: np.ndarray | None) -> dict[s
         "max": np.max,
         f"p{percent}": partial(np.percentile, q=percent),
     }
+    values = np.empty(0) if score is None else drop_nan(score)
     return {
-        f"{metric}_{kind}_{name}": "" if score is None else statistic(drop_nan(score))
-        for name, statistic in statistics.items()
+        f"{metric}_{kind}_{name}": statistic(values) if len(values) else "" for name, statistic in statistics.items()
     }
 
 

@@ -34,7 +34,7 @@ class Totals(NamedTuple):
     Attributes:
       info: losses, optimizer steps and message counts, summed over these rounds.
       watch: divergence monitor, which follows the private losses over the whole run.
-      failed: `[N]` whether each device had diverged after the last round.
+      failed: `[N]` whether each device had diverged after the last round, apart from suspects that await `judge`.
       times: `[N, P]` simulated times of the devices under `P` hardware profiles, relative to the slowest device's time
         at the last evaluation; `None` if the simulation has no `Timing`.
       trained: `[N]` number of rounds in which each device took optimizer steps; `None` if the simulation has no
@@ -77,7 +77,7 @@ class Totals(NamedTuple):
 
     def _add_sums(self, info: Info, timing: Timing | None) -> Totals:
         watch = self.watch.follow(info)
-        failed = ~jnp.isfinite(info.loss + info.distillation_loss) | watch.diverged
+        failed = ~jnp.isfinite(info.loss + info.distillation_loss)
         totals = Totals(jax.tree.map(jnp.add, self.info, _keep_timed_work(info, timing)), watch, failed)
         if self.carried is not None:
             messages, carried = add_counts(self.info.messages, self.carried, info.messages)
@@ -102,11 +102,17 @@ class Totals(NamedTuple):
         times = np.asarray(self.times)
         return renewed._replace(times=times - times.max(-2, keepdims=True))  # small values keep their precision
 
+    def judge(self, losses: jax.Array) -> Totals:
+        """Decide which suspects have diverged; see `DivergenceMonitor.judge`."""
+        watch, failed = self.watch.judge(losses, self.failed)
+        return self._replace(watch=watch, failed=failed)
+
     def check(self, round: Any) -> None:
         """Raise `DivergedError` if a device had diverged after the last round, whose number is `round`."""
         if (failed := np.asarray(self.failed)).any():
             device = int(failed.argmax())
-            level, start = (float(np.asarray(losses)[device]) for losses in self.watch)
+            round = int(round) - int(self.watch.delay)
+            level, start = (float(np.asarray(losses)[device]) for losses in (self.watch.level, self.watch.start))
             if np.asarray(self.info.loss)[device] == np.asarray(self.info.distillation_loss)[device] == INVALID_TARGETS:
                 raise InputError(
                     f"in round {int(round)}, net.distill got negative targets, but its default loss needs "
@@ -142,7 +148,8 @@ def infer_totals_shapes(info: Info, timing: Timing | None) -> Totals:
     failed: Any = jax.ShapeDtypeStruct(info.loss.shape, bool)
     wide = jax.tree.map(lambda x: x.update(dtype=x.dtype if x.dtype.itemsize >= 4 else jnp.int32), info.messages)
     carried = jax.tree.map(lambda x: x.update(dtype=jnp.int32), wide)
-    totals = Totals(info._replace(messages=wide), DivergenceMonitor(info.loss, info.loss), failed, carried=carried)
+    watch = DivergenceMonitor(info.loss, info.loss, jax.ShapeDtypeStruct((), jnp.int32))
+    totals = Totals(info._replace(messages=wide), watch, failed, carried=carried)
     if info.loss.dtype == info.distillation_loss.dtype == jnp.float32:
         totals = totals._replace(loss_errors={"loss": info.loss, "distillation_loss": info.distillation_loss})
     if timing:

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.backend.offsets import list_rows
 from ddjax.backend.sharding import to_host
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.construction.inputs import privacy_level
@@ -24,8 +25,8 @@ def partition_rows(experiment: Experiment) -> Iterator[dict[str, Any]]:
     as `any`, and so do all targets under differential privacy.
     """
     problem = experiment.problem
-    y, indices, sizes = jax.tree.map(to_host, (problem.y, problem.private_indices, problem.private_counts))
-    targets = np.asarray(y)[indices[np.arange(indices.shape[1]) < sizes[:, None]]]
+    y, sizes = jax.tree.map(to_host, (problem.y, problem.private_counts))
+    targets = np.asarray(y)[list_rows(problem.private_indices, sizes)]
     column = "class"
     names = experiment.facts["classes"]
     if privacy_level(experiment.record):

@@ -52,8 +52,17 @@ class _Monitor(NamedTuple):
         return self._replace(losses=self.losses and self.losses.follow(info), exchanges=self.exchanges + sends)
 
     @property
+    def suspects(self) -> Any:
+        return self.losses.suspects if self.losses else np.zeros((*self.exchanges.shape, 1), bool)
+
+    def judge(self, losses: jax.Array, failed: jax.Array) -> tuple[_Monitor, jax.Array]:
+        assert self.losses
+        judged, diverged = self.losses.judge(losses, failed)
+        return self._replace(losses=judged), diverged
+
+    @property
     def diverged(self) -> Any:
-        return self.losses.diverged.any(-1) if self.losses else ~(self.error / _DIVERGED < self.start)
+        return False if self.losses else ~(self.error / _DIVERGED < self.start)
 
 
 def _check_error(measure: Callable, name: str, round: jax.Array, state: Any, totals: Any, constants: tuple) -> Totals:

@@ -4,6 +4,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ddjax.backend.offsets import list_rows
 from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError
 from ddjax.learning import infer_task
@@ -57,10 +58,8 @@ def normal_equations(problem: Problem, outputs: int) -> NormalEquations:
 
     x = features(problem.x)
     y = np.asarray(infer_task(problem.y).targets(np.asarray(problem.y), outputs), np.float64)
-    device_rows = [
-        rows[:size]
-        for rows, size in zip(to_host(problem.private_indices), to_host(problem.private_counts), strict=True)
-    ]
+    counts = to_host(problem.private_counts)
+    device_rows = np.split(list_rows(problem.private_indices, counts), np.cumsum(counts)[:-1])
     reference = features(problem.reference)
     return NormalEquations(
         np.array([x[rows].T @ x[rows] / len(rows) for rows in device_rows]),

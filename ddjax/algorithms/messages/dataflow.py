@@ -98,6 +98,12 @@ class Dataflow:
             return problem
         devices = len(problem.private_counts)
         tests = problem.private_test or ()
+
+        def give_each_device_a_row(x: jax.Array) -> jax.Array:
+            return jnp.resize(x, (devices, *x.shape[1:])) if x.ndim and len(x) < devices else x
+
+        x, y = jax.tree.map(give_each_device_a_row, (problem.x, problem.y))
+        problem = problem._replace(x=x, y=y, private_indices=jnp.asarray(problem.private_indices))
         self.mark("examples", [x for x in jax.tree.leaves((problem.x, problem.y, tests[:2])) if x.ndim])
         self.mark("indices", problem.private_indices)
         self.mark("local", problem.new_devices, first=devices)

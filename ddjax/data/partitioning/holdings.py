@@ -1,10 +1,12 @@
 """Assignment of training examples to devices."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
 from ddjax.backend.exclusive import run_exclusively
+from ddjax.backend.offsets import tabulate_rows
 from ddjax.data.copies import have_copy_among
 from ddjax.data.dataset import Dataset
 from ddjax.data.partitioning.options import SplitOptions
@@ -160,17 +162,14 @@ def _split_by_new_owners(
     ]
 
 
-def index_partition(parts: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+def index_partition(parts: Sequence[np.ndarray]) -> tuple[np.ndarray, Any, np.ndarray]:
     """Concatenate the devices' row numbers `parts`, so that only these dataset rows are copied to the accelerator.
 
     Returns:
       A tuple of three arrays. The first holds the concatenated row numbers. The second, `[N, n_max]`, holds the
-      positions of each device's examples in the first array, padded with zeros. The third, `[N]`, holds the number of
+      positions of each device's examples in the first array; see `tabulate_rows`. The third, `[N]`, holds the number of
       examples of each device.
     """
     rows = np.concatenate(parts)
     sizes = np.array([len(part) for part in parts], np.int32)
-    indices = np.zeros((len(parts), sizes.max()), np.int32)
-    for n, start in enumerate(np.cumsum(sizes) - sizes):
-        indices[n, : sizes[n]] = np.arange(start, start + sizes[n])
-    return rows, indices, sizes
+    return rows, tabulate_rows(sizes), sizes

@@ -2,9 +2,14 @@
 
 import numpy as np
 
+from ddjax.backend.host import available_host_memory
+from ddjax.backend.limits import check_count
 from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.registry import PARTITIONS, PartitionEntry
 from ddjax.errors import InputError
+
+DRAW_BYTES = 60  # that a draw takes while the examples are divided
+_MOST_DRAWS = 2**31 - 1  # rows are numbered in int32
 
 
 def overlapping_iid(
@@ -41,6 +46,13 @@ def suggest_overlap(is_by_label: bool) -> str:
     return f"let devices share examples with --partition={partition} and --examples_per_device"
 
 
+def check_draws(devices: int, examples_per_device: int) -> None:
+    """Raise `InputError` if the draws of all devices cannot fit into the host's memory."""
+    most = min(_MOST_DRAWS, available_host_memory() // DRAW_BYTES)
+    remedy = "they would not fit into memory, so lower --examples_per_device or --devices"
+    check_count(devices * examples_per_device, most, "draws of examples", remedy)
+
+
 def check_overlap(options: SplitOptions) -> None:
     """Raise `InputError` if devices share examples, and an option needs examples that belong to one device."""
     if not has_overlap(options.partition):
@@ -60,7 +72,7 @@ def index_shared_examples(rows: np.ndarray, indices: np.ndarray, available: int)
     Unused copies fill the rows up to the number of draws or of `available` examples, so that all seeds share a program.
     """
     distinct, positions = np.unique(rows, return_inverse=True)
-    return np.resize(distinct, min(len(rows), available)), positions[indices].astype(indices.dtype)
+    return np.resize(distinct, min(len(rows), available)), positions[np.asarray(indices)].astype(indices.dtype)
 
 
 ENTRIES = (

@@ -9,6 +9,7 @@ out. The partition `indices`, which is read from a file, is in the module `index
 disjoint are in `overlap`.
 """
 
+import heapq
 from collections.abc import Callable
 
 import numpy as np
@@ -111,19 +112,30 @@ def class_shares(labels: np.ndarray, total: int, devices: int, rng: np.random.Ge
     comes last. Here, `order_classes` decides, which gives their order for balanced data and for the Adult dataset.
     """
     chosen = rng.permutation(len(labels))[:total]
-    parts: Parts = [chosen[:0]] * devices
-    classes, sizes = np.unique(labels[chosen], return_counts=True)
-    for c in classes[order_classes(sizes)]:
-        rows = chosen[labels[chosen] == c]
-        has_room = [len(part) < total / devices for part in parts]
-        shares = np.where(has_room, rng.dirichlet(np.full(devices, alpha)), 0.0)
+    _, classes, sizes = np.unique(labels[chosen], return_inverse=True, return_counts=True)
+    by_class = np.split(chosen[np.argsort(classes, kind="stable")], np.cumsum(sizes)[:-1])
+    by_class = [by_class[c] for c in order_classes(sizes)]
+    counts = np.zeros(devices, int)
+    holders = []
+    for rows in by_class:
+        shares = np.where(counts < total / devices, rng.dirichlet(np.full(devices, alpha)), 0.0)
         ends = np.cumsum(shares / shares.sum())[:-1] if shares.sum() > 0 else np.arange(1, devices) / devices
-        pieces = np.split(rows, np.rint(ends * len(rows)).astype(int))
-        parts = [np.concatenate(pair) for pair in zip(parts, pieces, strict=True)]
+        gains = np.diff(np.rint(ends * len(rows)).astype(int), prepend=0, append=len(rows))
+        holders.append(np.repeat(np.arange(devices), gains))
+        counts += gains
+    order = np.argsort(np.concatenate(holders), kind="stable")
+    return _fill_empty_parts(np.split(np.concatenate(by_class)[order], np.cumsum(counts)[:-1]))
+
+
+def _fill_empty_parts(parts: Parts) -> Parts:
+    """Give each empty part the first example of the part that is then the largest."""
+    by_size = [(-len(part), n) for n, part in enumerate(parts) if len(part)]
+    heapq.heapify(by_size)
     for n in [n for n, part in enumerate(parts) if not len(part)]:
-        largest = max(range(devices), key=lambda m: len(parts[m]))
+        _, largest = by_size[0]
         parts[n] = parts[largest][:1]
         parts[largest] = parts[largest][1:]
+        heapq.heapreplace(by_size, (-len(parts[largest]), largest))
     return parts
 
 
@@ -364,6 +376,7 @@ def apply_partition(
     if entry.overlaps:
         if examples_per_device < 1:
             raise InputError(f"partition {name!r} needs --examples_per_device, the number that each device draws")
+        overlap.check_draws(devices, examples_per_device)
     elif len(labels) < devices:
         raise InputError(
             f"{len(labels)} private examples are too few for {devices} devices; "

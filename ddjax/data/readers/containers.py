@@ -186,7 +186,19 @@ def _are_examples(data: Any) -> bool:
     single_targets = len(data) > 2 and all(
         isinstance(item, tuple) and np.size(np.asarray(item[1])) == 1 for item in data
     )
+    if single_targets and len(x.shape) > 1 and x.shape[0] == 1:
+        _check_batch_axis(x.shape, y.shape)
+        return False
     return single_targets or (len(x.shape) == 1 and np.asarray(x).dtype.kind == "f")
+
+
+def _check_batch_axis(inputs: tuple[int, ...], targets: tuple[int, ...]) -> None:
+    """Raise `InputError` if the first axis of inputs `[1, …]` can be an image's channel as well as a client's batch."""
+    if len(inputs) == 3 and len(targets) == 1:
+        raise InputError(
+            f"pairs with the shapes {[*inputs]} and {[*targets]} can be images or clients with one example each; give "
+            "images targets without an axis, or give clients as a dictionary, as in dict(enumerate(clients))"
+        )
 
 
 def _is_single(value: Any) -> bool:

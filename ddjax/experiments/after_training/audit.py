@@ -11,6 +11,7 @@ import optax
 
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.backend import sharding
+from ddjax.backend.offsets import list_positions, list_rows
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.experiments.after_training.canaries import canary_epsilon_bound, count_canaries
 from ddjax.experiments.construction.experiment import Experiment
@@ -165,12 +166,13 @@ def _draw_audit_examples(
       example (training examples first).
     """
     held_out: Any = problem.private_test
-    indices, counts, testers = map(sharding.to_host, (problem.private_indices, problem.private_counts, held_out[2]))
-    owners, places = np.nonzero(np.arange(indices.shape[1]) < counts[:, None])
+    counts, testers = map(sharding.to_host, (problem.private_counts, held_out[2]))
+    owners, _ = list_positions(counts)
+    rows = list_rows(problem.private_indices, counts)
     larger = max(share, 1 - share)
     learned = rng.random(len(owners)) < share / larger
     tests = np.flatnonzero(rng.random(len(testers)) < (1 - share) / larger)
-    return indices[owners, places][learned], tests, np.concatenate([owners[learned], testers[tests]])
+    return rows[learned], tests, np.concatenate([owners[learned], testers[tests]])
 
 
 def _with_adam(learner: Learner) -> Learner:

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend.offsets import list_positions, list_rows
 from ddjax.errors import InputError
 from ddjax.learning import CLASSIFICATION, draw_without_replacement, infer_task
 from ddjax.mixing.byzantine import ATTACKS, Attack, adapt_to_soft_decisions, with_byzantine
@@ -64,15 +65,15 @@ class ThreatModel(NamedTuple):
             reason = "the task is regression" if problem.y.dtype.kind == "f" else "the task is no plain classification"
             raise InputError(f"--byzantine={self.kind} changes class labels, but {reason}")
         labels = np.array(problem.y)
-        indices = np.asarray(problem.private_indices)
-        held = np.arange(indices.shape[1]) < np.asarray(problem.private_counts)[:, None]
-        held &= np.asarray(self._byzantine)[:, None]
+        private_rows = list_rows(problem.private_indices, problem.private_counts)
+        holders, positions = list_positions(np.asarray(problem.private_counts))
+        is_byzantine = np.asarray(self._byzantine)[holders]
         if entry.relabel:
-            rows = indices[held]
+            rows = private_rows[is_byzantine]
             labels[rows] = entry.relabel(labels[rows], classes)
         if entry.trigger:
             x = np.array(problem.x)
-            rows = indices[:, ::2][held[:, ::2]]
+            rows = private_rows[is_byzantine & (positions % 2 == 0)]
             tests = np.asarray(problem.x_test)[np.asarray(problem.y_test) != 0]
             if not len(tests):
                 raise InputError("a backdoor needs test examples of other classes than the first")

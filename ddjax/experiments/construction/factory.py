@@ -75,7 +75,7 @@ from ddjax.settings.parameters import list_arguments, setting_fields
 from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
 from ddjax.settings.settings import select_fields
 from ddjax.settings.usage import entry_parameters, is_timed, select_entry
-from ddjax.simulation.device_sample import DeviceSample
+from ddjax.simulation.device_sample import DeviceSample, check_sample_size
 from ddjax.simulation.evaluation import average_model
 from ddjax.simulation.selection import SELECTIONS, with_client_selection
 from ddjax.types import Algorithm, Learner, Mixer, Problem, working_dtype
@@ -469,6 +469,7 @@ def build_algorithm(
     if sample_size == 1:
         raise InputError("--eval_devices=1 would have no sampling error; evaluate at least 2 devices")
     if 0 < sample_size < devices.size:
+        check_sample_size(sample_size, [group.size for group in devices.groups])
         evaluated["device_sample"] = DeviceSample(sample_size, values["seed"])
     if entry.averages or (_exchanges_parameters(settings) and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(average_model, devices, senders.honest)

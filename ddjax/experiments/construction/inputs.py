@@ -19,7 +19,7 @@ from ddjax.data.metadata import describe_inputs
 from ddjax.data.new_examples import read_reference
 from ddjax.data.owners import place_owners
 from ddjax.data.partitioning.holdings import count_new_devices
-from ddjax.data.partitioning.overlap import has_overlap, suggest_overlap
+from ddjax.data.partitioning.overlap import check_draws, has_overlap, suggest_overlap
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
@@ -435,6 +435,8 @@ def _read_reference(settings: Record, dataset: data.Dataset, attributes: dict[st
 
 def check_enough_examples(settings: Record) -> None:
     """Refuse more devices than examples before a graph is built, if that can take longer than reading the data."""
+    if has_overlap(settings.partition):
+        check_draws(settings.devices, settings.examples_per_device)
     if (
         settings.devices <= _FEW_DEVICES
         or "topology" not in settings.used

@@ -13,6 +13,7 @@ import numpy as np
 from ddjax import schedules
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import compute_once
+from ddjax.backend.offsets import Offsets
 from ddjax.backend.unstable import Jaxpr, is_literal, open_program, walk_equations
 from ddjax.experiments.construction.blueprint import Blueprint
 from ddjax.experiments.construction.factory import Hyperparameters
@@ -77,6 +78,8 @@ def _round_up_width(counts: np.ndarray, growth: int) -> int:
 
 
 def _widen_indices(problem: Problem, width: int) -> Problem:
+    if isinstance(problem.private_indices, Offsets):
+        return problem._replace(private_indices=dataclasses.replace(problem.private_indices, width=width))
     indices = np.asarray(problem.private_indices)
     return problem._replace(private_indices=jax.device_put(np.pad(indices, [(0, 0), (0, width - indices.shape[1])])))
 
