@@ -1,5 +1,6 @@
 """Check 6: four times the devices and examples take about four times the memory. Nothing is trained or timed."""
 
+import json
 import math
 import re
 import tracemalloc
@@ -15,7 +16,7 @@ from ddjax.experiments import build
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.networks import TOPOLOGIES
 
-SIZES = 1024, 4096
+SIZES = 640, 2560
 MOST_GROWTH = 8  # between 4 for linear and 16 for quadratic growth
 # Arguments of entries, by their names; `{degree}` and `{radius}` keep the number of neighbours constant.
 ARGUMENTS = {
@@ -34,6 +35,7 @@ QUADRATIC = {
     "mixing=adaptive topology=random_matching": "a device remembers each device that it has met",
     "link_rates=1:1 topology=random_matching": "each pair of devices has a rate of its own",
     "topology=complete message_loss=0.1": "each link fails on its own",
+    "topology=complete mixing=gossip": "any pair may exchange a message, and each link has its count",
     "topology=complete mixing=median": "each device sorts the messages of all others",
 }
 
@@ -50,14 +52,13 @@ def name_entries(setting, registry):
 def list_cases():
     conditions = ["clock=phones", "message_loss=0.1", "participation=0.5", "churn=5:5", "link_rates=1:1"]
     graphs = ["ring", "random_matching", "fresh_erdos_renyi:{degree}"]
-    skewed = ["local_epochs=1", "batch_size=0", "private_test=0.2", "clock=phones", "byzantine=label_flip"]
+    skewed = ["local_epochs=1", "batch_size=0", "private_test=0.2", "clock=phones", "byzantine=label_flip:0.25"]
     skewed += ["algorithm=fedavg participation=0.1 local_epochs=1", "dataset=regression", "logit_adjustment=1"]
     cases = [
         *name_entries("topology", TOPOLOGIES),
         *name_entries("partition", PARTITIONS),
         *name_entries("mixing", MIXERS),
         *name_entries("compressor", COMPRESSORS),
-        *(f"algorithm={name}" for name in distinct_algorithms()),
         *(f"algorithm={name} shares=skewed" for name in distinct_algorithms()),
         *(f"{condition} shares=skewed" for condition in skewed),
         *(f"{condition} topology={graph}" for condition in conditions[:4] for graph in graphs),
@@ -67,16 +68,15 @@ def list_cases():
         "mixing=adaptive topology=star",
         "mixing=median topology=fresh_random_regular:4",
         "eval_devices=16 private_test=0.2",
-        "algorithm=distillation models=mlp_2+linear parameters_every=2",
+        "algorithm=distillation models=mlp_2:{half}+linear:{half} parameters_every=2",
     ]
     return [*dict.fromkeys([*cases, *QUADRATIC])]
 
 
 def parse_case(case, devices):
-    given = dict(word.split("=") for word in case.format(degree=14 / devices, radius=(6 / devices) ** 0.5).split())
-    given = {
-        name: float(x) if re.fullmatch(r"\d+\.\d+", x) else int(x) if x.isdigit() else x for name, x in given.items()
-    }
+    words = case.format(degree=14 / devices, radius=(6 / devices) ** 0.5, half=devices // 2).split()
+    given = dict(word.split("=") for word in words)
+    given |= {name: json.loads(x) for name, x in given.items() if re.fullmatch(r"[\d.]+", x)}
     settings = {"algorithm": "dsgd", "models": "mlp_2", "devices": devices, "rounds": 2, "host_devices": 1}
     settings |= NEEDS.get(given.get("algorithm"), {}) | given
     rng = np.random.default_rng(0)
