@@ -7,22 +7,24 @@ from testlib.samples import sample
 from testlib.small import jit
 
 from ddjax.experiments import build
+from ddjax.learning import round_keys
 from ddjax.networks import build_topology, redrawn
 from ddjax.networks.complete import Complete
 from ddjax.simulation.accounting import traffic_by_link
 
 RUN = {"algorithm": "dsgd", "models": "linear", "devices": 64, "rounds": 3, "eval_every": 3, "eval_examples": 50}
 RUN |= {"host_devices": 1, "clock": "phones"}
+MIXED = {"algorithm": "distillation", "models": "linear:40+mlp_4:24"}
 MAIN = [
     {"topology": "complete"},
     {"topology": "fresh_random_regular:3", "participation": 0.7, "message_loss": 0.2},
-    {"topology": "ring", "algorithm": "distillation", "models": "linear:40+mlp_4:24", "parameters_every": 1},
+    {"topology": "ring", "parameters_every": 1, **MIXED},
 ]
 CASES = [
     *MAIN,
     {"topology": "complete", "message_loss": 0.2},
     {"topology": "complete", "churn": "3:2"},
-    {"topology": "complete", "algorithm": "distillation", "parameters_every": 2, "models": "linear:40+mlp_4:24"},
+    {"topology": "complete", "parameters_every": 2, **MIXED},
     {"topology": "complete", "mixing": "gossip"},
     *({"topology": "complete", "algorithm": name} for name in ("fedct_neighbors", "cmfd", "choco")),
     *({"topology": "complete", "algorithm": name, "clock": ""} for name in ("gossip", "extra")),
@@ -30,12 +32,7 @@ CASES = [
     {"topology": "random_matching", "algorithm": "gossip", "clock": ""},
     {"topology": "fresh_random_regular:4", "mixing": "adaptive"},
     {"topology": "star", "mixing": "adaptive"},
-    {
-        "topology": "barabasi_albert:2",
-        "algorithm": "distillation",
-        "models": "linear:40+mlp_4:24",
-        "parameters_every": 1,
-    },
+    {"topology": "barabasi_albert:2", "parameters_every": 1, **MIXED},
 ]
 
 
@@ -56,14 +53,17 @@ def test_a_run_equals_that_on_the_dense_matrix(case):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("fresh_programs")
-def test_totals_by_device_add_up_those_by_pair(monkeypatch):
-    expected, links, _ = train(MAIN[1])
-    monkeypatch.setattr(redrawn, "MOST_PAIRED_DEVICES", 8)
-    found, rows, _ = train(MAIN[1])
-    assert found.bytes == expected.bytes._replace(busiest_link=None)
+def test_totals_by_device_count_the_links_of_each_round():
+    settings = {"topology": "fresh_erdos_renyi:0.004", "devices": 520, "clock": ""}
+    evaluation, rows, _ = train(settings)
+    network = build_topology(settings["topology"], 520).network
+    keys = [jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 1), round) for round in range(3)]
+    draw = jit(lambda key: network.draw(round_keys(key).graph).dense())
+    degrees = sum(np.count_nonzero(draw(key), 0) - 1 for key in keys)
+    assert evaluation.bytes.sent == evaluation.bytes.received == tuple(650 * 4 * degrees)
+    assert evaluation.bytes.busiest_link is None
     assert {receiver for _, receiver, *_ in rows} == {"all"}
-    assert sum(row[-1] for row in rows) == sum(row[-1] for row in links) == expected.bytes.total
+    assert sum(row[-1] for row in rows) == evaluation.bytes.total
 
 
 def test_the_complete_graph_of_a_million_devices_counts_all_links():
