@@ -11,7 +11,6 @@ from ddjax.data.copies import hash_rows
 from ddjax.data.dataset import TARGET_FIELDS, Dataset
 from ddjax.data.labels import join_names
 from ddjax.data.partitioning.options import SplitOptions
-from ddjax.data.partitioning.overlap import has_overlap
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.reference_set import ReferenceRecord, ReferenceSet
@@ -85,7 +84,7 @@ class Inputs(TypedDict):
 class ExampleCounts(TypedDict):
     """Numbers of private, reference, validation and test examples, and the name of the partition among devices.
 
-    `evaluated_on` says on which set the run is evaluated: `test`, `validation` or `training`. If devices may share
+    `evaluated_on` says on which set the run is evaluated: `test`, `validation` or `training`. If devices share
     examples, they make `private_draws` draws in all, which hit `private_distinct` different examples.
     """
 
@@ -140,6 +139,7 @@ class Metadata(TypedDict):
       label_skew: the share of a device's most frequent class among its examples, as a mean over devices; `None` without
         class labels, and with differential privacy.
       owners: owners of each device's examples, if the partition is by owner and the owners have names.
+      holdings: digest of the rows that each device, local test set and the reference set has.
       digest: digest of the data and the graph. This entry and the entries below it are added when an experiment is
         built.
       files: digest of each file that the run reads, by path.
@@ -166,6 +166,7 @@ class Metadata(TypedDict):
     label_skew: float | None
     typical: NotRequired[dict[str, Any]]
     owners: NotRequired[Owners]
+    holdings: NotRequired[str]
     digest: NotRequired[str]
     files: NotRequired[dict[str, str]]
     pretrained: NotRequired[dict[str, dict[str, Any]]]
@@ -220,9 +221,10 @@ def describe_problem(
         test=len(rows.test),
         evaluated_on=options.evaluate_on,
     )
-    if has_overlap(options.partition):
+    distinct = np.count_nonzero(np.bincount(rows.private))
+    if distinct < counts.sum() and not options.privacy:
         examples["private_draws"] = int(counts.sum())
-        examples["private_distinct"] = len(np.unique(rows.private))
+        examples["private_distinct"] = int(distinct)
     if problem.private_test:
         examples["private_test"] = len(problem.private_test[0])
     return Metadata(

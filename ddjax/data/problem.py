@@ -13,6 +13,7 @@ from ddjax.backend.placement import as_flat_examples
 from ddjax.data import references
 from ddjax.data.copies import PRIVACY, find_copies, gather_copies, have_copy_among, put_copies_together
 from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset
+from ddjax.data.digests import digest_arrays
 from ddjax.data.load import load_dataset
 from ddjax.data.metadata import Metadata, Rows, collect_notes, describe_owners, describe_problem
 from ddjax.data.new_examples import read_extra_test
@@ -32,8 +33,9 @@ from ddjax.data.partitioning.holdings import (
 from ddjax.data.partitioning.index_files import put_unlisted_first, select_listed
 from ddjax.data.partitioning.local_tests import hold_out_local_tests
 from ddjax.data.partitioning.options import SplitOptions
-from ddjax.data.partitioning.overlap import check_overlap, has_overlap, index_shared_examples
+from ddjax.data.partitioning.overlap import has_overlap, index_shared_examples
 from ddjax.data.partitioning.partitions import index_file
+from ddjax.data.partitioning.sharing import Holdings
 from ddjax.data.partitioning.shifts import apply_shift
 from ddjax.data.partitioning.validation import remove_examples, split_validation
 from ddjax.data.preprocessing.missing import impute_median
@@ -230,7 +232,6 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
       ((1037, 8, 8), 'float32')
     """
     options = SplitOptions(**choices)
-    check_overlap(options)
     network = as_network(network)
     keeps_all = options.evaluate_on == "training"
     dataset = load_dataset(dataset, seed=options.seed, partition=options.partition, needs_test_set=not keeps_all)
@@ -261,8 +262,8 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     dataset, order = split_validation(dataset, order, options.validation_examples, options.evaluate_on)
     spare = len(order) if keeps_all else unlisted - options.validation_examples
     _check_privacy(options, dataset, spare)
-    splits_again = options.private_test or options.new_devices or not (options.external or keeps_all)
-    originals = _find_copies(dataset, options) if splits_again else None
+    copies = find_copies([dataset.x_train], dataset.y_train)
+    is_blind = options.privacy or options.audit  # their draws must not depend on the examples
     options = _with_reference_size(options, dataset, len(order), spare)
     _check_split_options(options, dataset, len(order), min(tests, len(dataset.x_test)))
     _check_given_data(options, dataset)
@@ -278,8 +279,9 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         private = order
         unlabeled = references.draw_external_reference(dataset, options.reference_dataset, options.reference_size, rng)
     else:
-        apart = None if path or keeps_all else originals  # a file, or a study, fixes the examples of the devices
-        if not (path or keeps_all or options.privacy or options.audit):  # their draws must not depend on the examples
+        apart = None
+        if not (path or keeps_all or is_blind):  # a file, or a study, fixes the examples of the devices
+            apart = copies
             order = _defer_test_inputs(dataset, test_inputs, order, options.reference_size)
         order, reference_rows, private = _draw_reference_rows(dataset, options, order, clients, apart, rng)
     if len(clients):
@@ -297,6 +299,13 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
     parts, new_rows, new_holders = partition_examples(dataset, y_train, private, network.devices, options, rng, listed)
     if dataset.keeps_order:
         parts = [np.sort(part) for part in parts]
+    new_parts = np.split(new_rows, np.flatnonzero(np.diff(new_holders)) + 1)
+    holdings = Holdings(dataset, [*parts, *new_parts], copies)
+    if options.privacy == "client":
+        holdings.check_devices_apart("--client_epsilon")
+    if options.privacy == "example" or options.audit:
+        holdings.check_examples_apart("--audit" if options.audit else PRIVACY)
+    originals = None if is_blind else holdings.originals
     by_owner = PARTITIONS.parse(options.partition).entry.by_owner
     owners = None
     if dataset.owners and by_owner:
@@ -322,13 +331,11 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
                 basis, options.reference_dataset, options.reference_size, reference_rng
             )
     reference_inputs = dataset.x_train[reference_rows] if unlabeled is None else unlabeled
-    overlaps = has_overlap(options.partition)
-    if overlaps and originals is None:  # an example of a local test set must be held out on every device
-        originals = np.arange(len(dataset.x_train))
     parts, *local_tests = hold_out_local_tests(parts, options.private_test, rng, options.audit, originals)
     available = len(private)
     private, indices, sizes = index_partition(parts)
-    if overlaps:
+    division = private, sizes, reference_rows, *local_tests, new_rows, new_holders
+    if has_overlap(options.partition) and not options.feature_shift:  # a shift changes each device's own copy
         private, indices = index_shared_examples(private, indices, available)
     if originals is not None:
         new_rows, new_holders = remove_seen_examples(new_rows, new_holders, private, originals)
@@ -410,6 +417,7 @@ def prepare_problem(dataset: Any, network: Any, **choices: Any) -> Prepared:
         metadata["examples"]["extra_test"] = len(x_extra)
         notes += extra_notes
     metadata["notes"] = notes
+    metadata["holdings"] = digest_arrays(np.asarray(array, np.int64) for array in division)
     # The name of a device's only owner is public, but a list of its owners would tell who has examples there.
     if owners and not (options.privacy and owners["count"] > network.devices):
         metadata["owners"] = owners
@@ -435,16 +443,6 @@ def _check_privacy(options: SplitOptions, dataset: Dataset, unlisted: int) -> No
         )
 
 
-def _find_copies(dataset: Dataset, options: SplitOptions) -> np.ndarray | None:
-    """Return the result of `find_copies` that all draws from the training examples obey."""
-    ignored_by = ""
-    if options.privacy:
-        ignored_by = PRIVACY
-    elif options.audit:
-        ignored_by = "--audit"
-    return find_copies([dataset.x_train], dataset.y_train, ignored_by)
-
-
 def _number_protected_units(examples: int, parts: Sequence[np.ndarray], privacy: str) -> np.ndarray:
     """Return `[M]` numbers that are equal for the training examples that differential privacy protects together."""
     units = np.arange(examples)
@@ -466,7 +464,8 @@ def _shuffle_examples(
     """
     order = rng.permutation(len(dataset.x_train))
     if 0 < options.validation_examples < len(order):
-        order, _ = gather_copies(order, _find_copies(dataset, options), options.validation_examples)
+        copies = None if options.privacy or options.audit else find_copies([dataset.x_train], dataset.y_train)
+        order, _ = gather_copies(order, copies, options.validation_examples)
     no_clients = np.zeros(0, int)
     if index_file(options.partition):
         order, unlisted = put_unlisted_first(order, indices_in_file)

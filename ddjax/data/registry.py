@@ -159,7 +159,7 @@ class PartitionEntry(Entry):
       by_label: whether the partition uses labels; if so, it cannot be used for regression.
       by_owner: whether each device holds the examples of an owner, such as a writer or a user. `build` then has the
         signature of `partitions.natural`.
-      overlaps: whether devices may share examples, so that `total` may exceed `M`.
+      overlaps: whether `total` may exceed `M`. Which examples the devices share follows from the returned arrays.
     """
 
     by_label: bool = False

@@ -15,7 +15,7 @@ def remove_private_facts(config: dict[str, Any], experiment: Experiment) -> dict
     """Return a run's record without counts, notes and digests of private data, if the run has a guarantee."""
     if not privacy_level(experiment.record):
         return config
-    data = {name: value for name, value in config["data"].items() if name not in ("duplicates", "digest")}
+    data = {name: value for name, value in config["data"].items() if name not in ("duplicates", "digest", "holdings")}
     data |= {"notes": [], "files": {}}
     data["columns"] = [{name: column[name] for name in column if name != "missing"} for column in data["columns"]]
     prefix = f"{experiment.record.dataset}:"
@@ -27,7 +27,7 @@ def record_data_digests(experiment: Experiment) -> dict[str, Any]:
     """Return the digests that `remove_private_facts` removes; with them, an attacker could test a guessed example."""
     if not privacy_level(experiment.record):
         return {}
-    data = {"digest": experiment.facts["digest"], "files": experiment.facts["files"]}
+    data = {name: x for name, x in experiment.facts.items() if name in ("digest", "files", "holdings")}
     return {"data": data, "objects": object_digests(experiment.record.values())}
 
 

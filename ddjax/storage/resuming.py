@@ -36,8 +36,8 @@ from ddjax.settings.settings import SCHEDULE_SETTINGS, Settings
 from ddjax.simulation import Evaluation, Snapshot, accounting
 from ddjax.storage.configs import NoRunError, read_config
 from ddjax.storage.files import is_vacant
-from ddjax.storage.migration.corrections import describe_misreading, explain_refusal
-from ddjax.storage.migration.inputs import list_file_digests
+from ddjax.storage.migration.corrections import describe_misreading, explain_other_division, explain_refusal
+from ddjax.storage.migration.inputs import is_divided_differently, list_file_digests
 from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.records import check_prng_options, read_prng_options
 from ddjax.storage.stored_settings import list_derived, list_stored_decisions
@@ -299,6 +299,8 @@ def check_data(settings: Record, metadata: Mapping[str, Any], config: Mapping[st
     if "digest" not in saved and not {*saved.get("files", {}).values()} <= {*metadata["files"].values()}:
         raise InputError("cannot resume: a data file has changed since the run began; bring the old data back")
     if saved.get("digest", metadata["digest"]) == metadata["digest"]:
+        if is_divided_differently(config, settings, metadata):
+            raise InputError(f"cannot resume: {explain_other_division(config)}")
         return "; ".join(
             f"{getattr(settings, name)} has the content of {former}, with which the run began"
             for name, former in find_moved_files(settings, config).items()

@@ -16,7 +16,7 @@ from ddjax.experiments import build
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.networks import TOPOLOGIES
 
-SIZES = 640, 2560
+SIZES = 1024, 4096
 MOST_GROWTH = 8  # between 4 for linear and 16 for quadratic growth
 # Arguments of entries, by their names; `{degree}` and `{radius}` keep the number of neighbours constant.
 ARGUMENTS = {
@@ -100,7 +100,8 @@ def find_largest_array(lowered):
 def measure(case, devices):
     """Return the numbers in the largest array of the rounds and of the evaluation, and the host's peak bytes."""
     settings = parse_case(case, devices)
-    tracemalloc.start()
+    if not case.startswith(("algorithm=", "compressor=")):  # these hold no data, and tracing them would take long
+        tracemalloc.start()
     try:
         simulation = build(**settings).simulation
         peak = tracemalloc.get_traced_memory()[1]

@@ -132,12 +132,11 @@ def test_a_file_that_lists_all_examples_is_changed_only_on_request():
 
 def test_new_devices_local_tests_and_repeated_examples():
     write_json([*PARTS, [2, 4, 5]])
-    parts, (problem, metadata) = divide(new_devices=0.3, private_test=0.5)
-    assert indices(problem.new_devices[0]) == [2, 4, 5]
+    parts, (problem, _) = divide(new_devices=0.3, private_test=0.5)
+    assert indices(problem.new_devices[0]) == [2, 4]  # a device trains on example 5
     tests = np.array(indices(problem.private_test[0]))
     for n, part in enumerate(parts):
         assert sorted([*part, *tests[np.asarray(problem.private_test[2]) == n]]) == sorted(PARTS[n])
-    assert "a.json lists 1 example more than once" in metadata["notes"]
     assert [*map(len, divide(new_devices=0.3, examples_per_device=3)[0])] == [3, 2, 3]
 
 

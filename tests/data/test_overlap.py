@@ -87,14 +87,25 @@ def test_the_refusal_for_too_few_examples_names_the_partition(settings):
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"epsilon": 2.0}, "differential privacy would not hold"),
-        ({"algorithm": "fedavg", "client_epsilon": 2.0}, "differential privacy would not hold"),
-        ({"audit": True, "private_test": 0.5}, "cannot tell members"),
-        ({"feature_shift": "noise:0.5"}, "feature_shift cannot"),
-        ({"byzantine": "label_flip:0.25"}, "poison the honest"),
+        ({"epsilon": 2.0}, "differential privacy needs distinct examples"),
+        ({"algorithm": "fedavg", "client_epsilon": 2.0}, "protects one device at a time"),
+        ({"audit": True, "private_test": 0.5}, "--audit needs distinct examples"),
+        ({"byzantine": "label_flip:0.25", "examples_per_device": 200}, "poison the honest"),
         ({"examples_per_device": 0}, "needs --examples_per_device"),
     ],
 )
 def test_what_needs_examples_of_one_device_is_refused(settings, words):
     with pytest.raises(InputError, match=words):
         ddjax.experiments.build(**SMALL | {"dataset": "digits", "devices": 4, "algorithm": "dsgd"} | settings)
+
+
+def test_a_feature_shift_changes_the_copy_of_each_device():
+    x = np.random.default_rng(0).normal(size=(30, 4, 4)).astype(np.float32)
+    dataset = x[:20], np.arange(20) % 2, x[20:], np.arange(10) % 2
+    network = ddjax.build_topology("ring", 3).network
+    options = {"partition": "overlapping_iid", "examples_per_device": 30, "reference_source": "none"}
+    plain, shifted = (
+        ddjax.make_problem(dataset, network, **options, feature_shift=spec) for spec in ("", "contrast:4")
+    )
+    ratios = shifted.x[shifted.private_indices].std((2, 3)) / plain.x[plain.private_indices].std((2, 3))
+    np.testing.assert_allclose(ratios, np.broadcast_to([[1 / 4], [1], [4]], (3, 30)), rtol=1e-4)

@@ -15,7 +15,6 @@ import numpy as np
 from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.errors import InputError, missing_file_error
 from ddjax.text.files import LARGEST, check_not_special_file, read_content, read_text
-from ddjax.text.phrases import format_count
 
 
 def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:
@@ -153,7 +152,10 @@ def _group_by_device(path: str, holders: Any, examples: int) -> dict[str, Any]:
             f"{examples:,} integers; alternatively, give each device a list of indices"
         )
     holders = np.array(holders, np.int64)
-    return {str(device): np.flatnonzero(holders == device) for device in np.unique(holders[holders >= 0])}
+    order = np.argsort(holders, kind="stable")
+    devices, starts = np.unique(holders[order], return_index=True)
+    parts = zip(devices, np.split(order, starts[1:]), strict=True)
+    return {str(device): rows for device, rows in parts if device >= 0}
 
 
 def put_unlisted_first(order: np.ndarray, parts: Sequence[np.ndarray]) -> tuple[np.ndarray, int]:
@@ -192,13 +194,11 @@ def select_listed(
             f"the reference set and the validation examples take all examples that {path} gives device {empty[0]}; "
             "use a smaller --reference_size or fewer --validation_examples"
         )
-    distinct, counts = np.unique(listed, return_counts=True)
+    distinct = np.unique(listed)
     notes = []
     if lost := int((positions[distinct] < 0).sum()):
         notes.append(
             f"the partition differs from {path}: the reference set and the validation examples take {lost:,} of the "
             f"{len(distinct):,} examples that it lists"
         )
-    if repeated := int((counts > 1).sum()):
-        notes.append(f"{path} lists {format_count(repeated, 'example')} more than once")
     return selected, tuple(notes)

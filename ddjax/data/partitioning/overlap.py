@@ -1,12 +1,12 @@
 """Partitions in which devices draw their examples independently, so that any number of devices can be filled."""
 
+from typing import Any
+
 import numpy as np
 
 from ddjax.backend.host import available_host_memory
 from ddjax.backend.limits import check_count
-from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.registry import PARTITIONS, PartitionEntry
-from ddjax.errors import InputError
 
 DRAW_BYTES = 60  # that a draw takes while the examples are divided
 _MOST_DRAWS = 2**31 - 1  # rows are numbered in int32
@@ -36,7 +36,7 @@ def overlapping_dirichlet(
 
 
 def has_overlap(partition: str) -> bool:
-    """Return whether a partition, which may be empty, lets devices share examples."""
+    """Return whether a partition, which may be empty, can draw more examples than there are."""
     return bool(partition) and PARTITIONS.parse(partition).entry.overlaps
 
 
@@ -53,26 +53,14 @@ def check_draws(devices: int, examples_per_device: int) -> None:
     check_count(devices * examples_per_device, most, "draws of examples", remedy)
 
 
-def check_overlap(options: SplitOptions) -> None:
-    """Raise `InputError` if devices share examples, and an option needs examples that belong to one device."""
-    if not has_overlap(options.partition):
-        return
-    shared = f"with --partition={options.partition}, devices share examples"
-    if options.privacy:
-        raise InputError(f"{shared}, so differential privacy would not hold; use a partition without overlap")
-    if options.audit:
-        raise InputError(f"{shared}, so --audit cannot tell members from others; use a partition without overlap")
-    if options.feature_shift:
-        raise InputError(f"{shared}, which --feature_shift cannot change for each device; leave out one of the two")
-
-
-def index_shared_examples(rows: np.ndarray, indices: np.ndarray, available: int) -> tuple[np.ndarray, np.ndarray]:
+def index_shared_examples(rows: np.ndarray, indices: Any, available: int) -> tuple[np.ndarray, np.ndarray]:
     """Change the results of `holdings.index_partition` so that devices refer to one copy of each example.
 
     Unused copies fill the rows up to the number of draws or of `available` examples, so that all seeds share a program.
     """
-    distinct, positions = np.unique(rows, return_inverse=True)
-    return np.resize(distinct, min(len(rows), available)), positions[np.asarray(indices)].astype(indices.dtype)
+    is_drawn = np.bincount(rows) > 0
+    positions = (np.cumsum(is_drawn, dtype=np.int32) - 1)[rows]
+    return np.resize(np.flatnonzero(is_drawn), min(len(rows), available)), positions[np.asarray(indices)]
 
 
 ENTRIES = (

@@ -79,8 +79,9 @@ def apply_shift(spec: str, dataset: Dataset, problem: Problem, tests: int, rng: 
     if problem.new_devices:
         views.append((problem.new_devices[0], rng.permutation(devices)[problem.new_devices[2]]))
     for x, holders in views:
-        for n in np.unique(holders):
-            rows = np.flatnonzero(holders == n)
+        order = np.argsort(holders, kind="stable")
+        numbers, starts = np.unique(np.asarray(holders)[order], return_index=True)
+        for n, rows in zip(numbers, np.split(order, starts[1:]), strict=False):
             x[rows] = shift(x[rows], int(n), devices, rng)
 
 

@@ -44,7 +44,7 @@ class ThreatModel(NamedTuple):
             return make_server_receiver(None, None, rule)
         return make_server_receiver(self._lie(decisions), self._byzantine, rule)
 
-    def poison(self, problem: Problem, classes: int, shares_examples: bool = False) -> Problem:
+    def poison(self, problem: Problem, classes: int) -> Problem:
         """If the attack poisons data, return the problem with the examples of the Byzantine devices changed.
 
         A backdoor also adds `Problem.triggered_test`: the test examples that are not in the first class, with the
@@ -56,11 +56,6 @@ class ThreatModel(NamedTuple):
         entry = None if self.honest is None else ATTACKS.parse(self.kind).entry
         if not entry or not (entry.relabel or entry.trigger):
             return problem
-        if shares_examples:
-            raise InputError(
-                f"--byzantine={self.kind} would also poison the honest devices that share an example; use a partition "
-                "without overlap, or an attack on messages"
-            )
         if infer_task(problem.y) is not CLASSIFICATION:
             reason = "the task is regression" if problem.y.dtype.kind == "f" else "the task is no plain classification"
             raise InputError(f"--byzantine={self.kind} changes class labels, but {reason}")
@@ -68,6 +63,11 @@ class ThreatModel(NamedTuple):
         private_rows = list_rows(problem.private_indices, problem.private_counts)
         holders, positions = list_positions(np.asarray(problem.private_counts))
         is_byzantine = np.asarray(self._byzantine)[holders]
+        if np.bincount(private_rows)[private_rows[is_byzantine]].max(initial=0) > 1:
+            raise InputError(
+                f"--byzantine={self.kind} would also poison the honest devices that share an example; use a partition "
+                "without overlap, or an attack on messages"
+            )
         if entry.relabel:
             rows = private_rows[is_byzantine]
             labels[rows] = entry.relabel(labels[rows], classes)

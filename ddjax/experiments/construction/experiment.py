@@ -21,7 +21,6 @@ from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, foll
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
 from ddjax.data.owners import place_owners
-from ddjax.data.partitioning.overlap import has_overlap
 from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import (
@@ -343,7 +342,7 @@ def _equip_devices(
     plain = attach_sparse_models(device_groups(settings, facts), facts, bool(inputs.privacy_level(settings)))
     problem, customized = _attach_customization(settings, problem, facts, plain)
     attackers = draw_byzantine_devices(settings, settings.seed)
-    problem = attackers.poison(problem, facts["outputs"], has_overlap(settings.partition))
+    problem = attackers.poison(problem, facts["outputs"])
     groups = _match_and_freeze_weights(settings, problem, facts, customized, hyperparameters)
     return _pool_devices(settings, problem, groups) if "pooled" in settings.entry.traits else (problem, groups)
 
@@ -645,6 +644,22 @@ def trace_private_steps(experiment: Experiment) -> int:
     return count_private_steps(first, devices, 1) + count_private_steps(later, devices, experiment.record.rounds)
 
 
+def current_metadata(settings: Record) -> data.Metadata:
+    """Load and divide the data as they are now, and return their metadata.
+
+    Raises:
+      InputError: a setting or a file is wrong.
+    """
+    settings = bind_components(settings)
+    with execution.precision_scope(settings):
+        return inputs.prepare_inputs(settings, _build_topology(settings), 1).facts
+
+
+def _build_topology(settings: Record) -> Topology:
+    mixer = factory.build_mixer(settings.entry.mixes, settings, factory.collect_hyperparameters(settings))
+    return factory.build_run_topology(settings, mixer)
+
+
 def current_input_digest(settings: Record) -> str:
     """Load the data and the graph as they are now, and return their hash, as in `Experiment.facts["digest"]`.
 
@@ -654,8 +669,7 @@ def current_input_digest(settings: Record) -> str:
     settings.check()
     settings = bind_components(settings)
     with execution.precision_scope(settings):
-        mixer = factory.build_mixer(settings.entry.mixes, settings, factory.collect_hyperparameters(settings))
-        topology = factory.build_run_topology(settings, mixer)
+        topology = _build_topology(settings)
         dataset = inputs.load_device_dataset(settings)
         reference = inputs.load_reference(settings, dataset)
         return inputs.digest_inputs(place_owners(dataset, topology.nodes), reference, topology)

@@ -170,6 +170,15 @@ def explain_refusal(config: Mapping[str, Any], correction: Correction) -> str:
     return f"it has results with {correction.describe()}; finish it with ddjax {version}, or repeat it in a new folder"
 
 
+def explain_other_division(config: Mapping[str, Any]) -> str:
+    """Say that the devices of the work with this record would get other examples, and how to go on."""
+    version = config["versions"]["ddjax"]
+    return (
+        "its devices would get other examples than they had, because ddjax, NumPy or your partition divides the data "
+        f"differently now; finish it as it began, with ddjax {version}, or repeat it in a new folder"
+    )
+
+
 def _may_have_batch_norm(run: _Run) -> bool:
     return "batch_norm" in run["models"] or run.has_own("models", MODELS)
 
@@ -320,6 +329,29 @@ def _may_distill_test_inputs(run: _Run) -> bool:
     if entry and not learns_from_reference(entry):
         return False
     return examine_dataset(run.config, lambda dataset: bool(find_test_inputs(dataset, dataset.x_test).any()))
+
+
+def _may_share_examples(run: _Run) -> bool:
+    """Return whether devices may have held the same rows, although the partition did not declare that."""
+    return _has_note(run, "lists .* more than once") or run.has_own("partition", PARTITIONS)
+
+
+def _may_protect_repeated_examples(run: _Run) -> bool:
+    """Return whether a private run may have shared rows, or skipped the search for copies on data that have some."""
+    if not (run["epsilon"] or run["client_epsilon"]):
+        return False
+    if run["partition"].startswith("indices:") or _may_share_examples(run):  # a private record has no notes
+        return True
+    has_searched = run.data.get("reference", {}).get("source") == "the training data" or run["private_test"]
+    if has_searched or run["dataset"].startswith("synthetic"):
+        return False
+    return examine_dataset(run.config, lambda dataset: find_copies([dataset.x_train], dataset.y_train) is not None)
+
+
+def _may_split_owners(run: _Run) -> bool:
+    if run["partition"].startswith("natural"):
+        return run.data.get("owners", {}).get("count", run["devices"]) < run["devices"]
+    return not run["dataset"].startswith("synthetic") and examine_dataset(run.config, lambda data: bool(data.owners))
 
 
 def _sends_parameters(run: _Run) -> bool:
@@ -842,4 +874,21 @@ _CORRECTIONS = (
     ),
     Correction(15, "Muon scaled the steps of built-in dense layers wrongly", _applies_muon_to_dense_layers),
     Correction(15, "the reference set could contain inputs of the test set", _may_distill_test_inputs),
+    Correction(
+        16,
+        "if its devices share examples or hold copies, its privacy guarantee does not hold, and its models must not "
+        "be published",
+        _may_protect_repeated_examples,
+    ),
+    Correction(
+        16,
+        "if an owner's examples lie on several devices, its privacy guarantee does not hold for that owner, and its "
+        "models must not be published",
+        lambda run: run["client_epsilon"] and _may_split_owners(run),
+    ),
+    Correction(
+        16,
+        "if its devices share examples, some were both held out and trained on",
+        lambda run: (run["private_test"] or run["new_devices"]) and _may_share_examples(run),
+    ),
 )

@@ -6,6 +6,7 @@ The old readers can then be deleted. A report reads the data again only for the 
 
 import dataclasses
 import json
+import math
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -14,12 +15,14 @@ from typing import Any
 
 from ddjax.data.dataset import Dataset
 from ddjax.data.digests import digest_files, digest_path, is_hidden, list_hashed_files
+from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.data.readers.tfds.locations import locate_dataset
+from ddjax.data.references import find_test_inputs
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
-from ddjax.experiments.construction.experiment import build_experiment, current_input_digest
-from ddjax.experiments.construction.inputs import file_digests, load_device_dataset
+from ddjax.experiments.construction.experiment import build_experiment, current_input_digest, current_metadata
+from ddjax.experiments.construction.inputs import file_digests, load_device_dataset, privacy_level
 from ddjax.experiments.construction.rules import imply_again
 from ddjax.settings.fields import Deferred, Role, builtin_fields
 from ddjax.settings.record import Record
@@ -71,6 +74,41 @@ def is_read_differently(config: Mapping[str, Any], settings: Record) -> bool:
     if not {*file_digests(settings).values()} <= {*list_file_digests(config).values()}:
         return False
     return current_input_digest(settings) != data["digest"]
+
+
+def is_divided_differently(config: Mapping[str, Any], settings: Record, metadata: Mapping[str, Any]) -> bool:
+    """Return whether the devices of a stored run had other examples than they have by today's `metadata`.
+
+    Until 0.15, a record had no digest of its holdings. It then shows them only by their statistics, and by whether the
+    release let the reference set take inputs of the test set. The `data` of an unfinished run in a sweep are empty.
+    """
+    data = config["data"]
+    if "holdings" in data:
+        return data["holdings"] != metadata["holdings"]
+    skews = data.get("label_skew"), metadata["label_skew"]
+    if None not in skews and not math.isclose(*skews, rel_tol=1e-6):
+        return True
+    sizes = {name: data.get("examples", {}).get(name) for name in ("private_least", "private_most", "private_test")}
+    if any(size not in (None, metadata["examples"].get(name)) for name, size in sizes.items()):
+        return True
+    is_drawn = metadata["reference"]["source"] == "the training data" and settings.evaluate_on != "training"
+    is_fixed = index_file(settings.partition) or privacy_level(settings) or settings.audit
+    if config["revision"] >= 15 or is_fixed or not is_drawn:
+        return False
+    dataset = load_device_dataset(settings)
+    return bool(find_test_inputs(dataset, dataset.x_test).any())
+
+
+def is_divided_differently_now(config: Mapping[str, Any], settings: Record) -> bool:
+    """Do what `is_divided_differently` does for a run that is not built; false for changed or missing data."""
+    numbers = {name: config["flags"][name] for name, x in vars(settings).items() if isinstance(x, Deferred)}
+    try:
+        settings = dataclasses.replace(settings, **numbers)
+        metadata = current_metadata(settings)
+    except InputError, OSError:
+        return False
+    has_same_data = config["data"].get("digest", metadata["digest"]) == metadata["digest"]
+    return has_same_data and is_divided_differently(config, settings, metadata)
 
 
 def is_misread(config: Mapping[str, Any]) -> bool:

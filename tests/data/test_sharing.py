@@ -1,0 +1,75 @@
+"""Privacy, the audit, local test sets and new devices follow what the devices hold, whatever the data's source."""
+
+import json
+
+import numpy as np
+import pytest
+
+import ddjax
+from ddjax.backend.offsets import list_rows
+from ddjax.data import PARTITIONS, PartitionEntry, load_dataset, prepare_problem
+
+X = np.random.default_rng(0).normal(size=(500, 6)).astype(np.float32)
+Y = np.arange(500) % 2
+TEST = X[400:], Y[400:]
+RING = ddjax.build_topology("ring", 4).network
+PARTS = [[*range(20), *range(20 + 60 * n, 80 + 60 * n)] for n in range(5)]
+
+
+def draw_independently(labels, total, devices, rng, alpha):
+    return [rng.choice(len(labels), 40, replace=False) for _ in range(devices)]
+
+
+@pytest.fixture(params=["file", "user's partition", "built-in partition", "list of datasets", "oversampled pool"])
+def sharing(request, tmp_path, monkeypatch):
+    """Return a function from the number of holders to a dataset and options with which devices share examples."""
+    monkeypatch.setitem(PARTITIONS._entries, "independent", PartitionEntry("independent", draw_independently))
+
+    def arrange(holders):
+        (tmp_path / "split.json").write_text(json.dumps(PARTS[:holders]))
+        pool = {"train": (X[:400], Y[:400]), "test": TEST}
+        oversampled = np.append(np.arange(300), np.arange(10).repeat(9))
+        dataset, options = {
+            "file": (pool, {"partition": f"indices:{tmp_path / 'split.json'}"}),
+            "user's partition": (pool, {"partition": "independent"}),
+            "built-in partition": (pool, {"partition": "overlapping_iid", "examples_per_device": 40}),
+            "list of datasets": (pool | {"train": [(X[p], Y[p]) for p in PARTS[:holders]]}, {"partition": "natural"}),
+            "oversampled pool": (pool | {"train": (X[oversampled], Y[oversampled])}, {"partition": "iid"}),
+        }[request.param]
+        return dataset, options | {"reference_source": "none", "standardize": "none"}
+
+    return arrange
+
+
+@pytest.mark.parametrize("feature", [{"privacy": "example"}, {"privacy": "client"}, {"audit": True}], ids=str)
+def test_a_guarantee_or_an_audit_refuses_shared_examples(sharing, feature):
+    dataset, options = sharing(4)
+    with pytest.raises(ddjax.InputError, match=r"use a partition without overlap|remove the copies"):
+        prepare_problem(dataset, RING, **options, **feature)
+
+
+@pytest.mark.parametrize(("field", "holders"), [("private_test", 4), ("new_devices", 5)])
+def test_no_device_trains_on_what_is_held_out(sharing, field, holders):
+    dataset, options = sharing(holders)
+    problem = prepare_problem(dataset, RING, **options, **{field: 0.25}).problem
+    trained = np.asarray(problem.x)[list_rows(problem.private_indices, problem.private_counts)]
+    held_out = np.asarray(getattr(problem, field)[0])
+    assert len(held_out) > 10
+    assert {row.tobytes() for row in trained}.isdisjoint(row.tobytes() for row in held_out)
+
+
+def test_client_privacy_accepts_copies_within_a_device():
+    rows = [np.append(np.arange(50 * n, 50 * n + 50), [50 * n] * 5) for n in range(4)]
+    dataset = {"train": [(X[part], Y[part]) for part in rows], "test": TEST}
+    options = {"partition": "natural", "reference_source": "none", "standardize": "none"}
+    assert prepare_problem(dataset, RING, **options, privacy="client").problem.private_counts.tolist() == [55] * 4
+    with pytest.raises(ddjax.InputError, match="20 of the 220 examples are copies"):
+        prepare_problem(dataset, RING, **options, privacy="example")
+
+
+@pytest.mark.parametrize(("owners", "partition"), [(2, "natural"), (4, "iid")])
+def test_client_privacy_refuses_an_owner_on_several_devices(owners, partition):
+    dataset = load_dataset({"train": [(X[n:400:owners], Y[n:400:owners]) for n in range(owners)], "test": TEST})
+    options = {"partition": partition, "reference_source": "none", "standardize": "none", "privacy": "client"}
+    with pytest.raises(ddjax.InputError, match=f"{owners} of the {owners} owners .* at most {owners} devices"):
+        prepare_problem(dataset, RING, **options)
