@@ -140,3 +140,20 @@ def test_what_cannot_fit_is_refused_with_its_setting(settings, remedy):
     many = {"devices": 20_000, "partition": "overlapping_iid", "examples_per_device": 1}
     with pytest.raises(ddjax.InputError, match=f"exceed the limit.*{remedy}"):
         build(algorithm="dsgd", models="linear", host_devices=1, **many | settings)
+
+
+@pytest.mark.slow
+def test_a_protocol_reads_its_examples_if_devices_outnumber_them():
+    def average_inputs(state, net):
+        net.train()
+        net.mix(net.problem.x[net.problem.private_indices].mean(1))
+
+    def average_other_inputs(state, net):
+        net.train()
+        net.mix(net.problem.x[net.problem.private_indices[::-1]].mean(1))
+
+    many = {"devices": 2000, "partition": "overlapping_iid", "examples_per_device": 2, "models": "linear"}
+    declare = ddjax.protocol(reference="none", graph=True)
+    assert build(**many, algorithm=declare(average_inputs)).simulation.message_bytes.peer.popitem()[1] == 4 * 64
+    with pytest.raises(ddjax.InputError, match="device"):
+        build(**many, algorithm=declare(average_other_inputs))

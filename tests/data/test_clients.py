@@ -197,3 +197,12 @@ def test_indices_may_come_from_savetxt_or_a_transposed_pickle(tmp_path):
     np.testing.assert_equal(read_index_file(str(tmp_path / "parts.txt"), 120, 3), THIRDS)
     array = ROWS.reshape(4, 5, 6).transpose(1, 2, 0)
     np.testing.assert_equal(load_plain_pickle(io.BytesIO(pickle.dumps(array, 5)), "array"), array)
+
+
+def test_a_list_of_clients_with_one_example_each_is_a_list_of_clients():
+    clients = [(X[n : n + 1], Y[n : n + 1]) for n in range(40)]
+    problem, _ = prepare(dataset={"train": clients, "test": (X[40:], Y[40:])}, reference_dataset="none")
+    assert held(problem) == [{n} for n in range(40)]
+    images = [(np.zeros((1, 4, 4), np.float32), y) for _, y in clients]
+    with pytest.raises(ddjax.InputError, match="can be images or clients with one example each"):
+        prepare(dataset=images)

@@ -9,7 +9,7 @@ import pytest
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.simulation.device_sample import estimate_sampling_error
+from ddjax.simulation.device_sample import check_sample_size, estimate_sampling_error
 
 RUN = {"dataset": "digits", "models": "linear", "devices": 12, "rounds": 6, "eval_every": 3, "seed": 1}
 SECOND_TIER = pytest.mark.second_tier("training")
@@ -88,3 +88,21 @@ def test_the_runs_of_a_batch_end_with_the_scores_of_all_devices():
 def test_a_sample_of_one_device_is_refused():
     with pytest.raises(InputError, match="at least 2"):
         build(**RUN, eval_devices=1)
+
+
+def test_a_sample_that_would_leave_out_a_model_is_refused_with_a_sufficient_size():
+    with pytest.raises(InputError, match="only 4 of the 100 devices have; use --eval_devices=26 or more"):
+        build(**RUN | {"devices": 100, "models": "linear:96+mlp_1:4"}, eval_devices=10)
+    for first in range(4, 93):
+        check_sample_size(26, [first, 4, 96 - first])
+
+
+@pytest.mark.slow
+def test_a_sample_without_local_test_sets_leaves_their_columns_empty():
+    x = np.random.default_rng(0).normal(size=(110, 2)).astype(np.float32)
+    clients = [(rows, np.arange(len(rows)) % 2) for rows in (x[:10], *np.split(x[10:90], 40))]
+    dataset = {"train": clients, "test": (x[90:], np.arange(20) % 2)}
+    settings = {"algorithm": "fedavg", "models": "linear", "rounds": 1, "reference_dataset": "none"}
+    run = ddjax.train(dataset=dataset, **settings, private_test=0.2, eval_devices=2)
+    assert run.metrics["accuracy_private_min"].isna().all()
+    assert run.metrics["accuracy_mean"].notna().all()

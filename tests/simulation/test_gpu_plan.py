@@ -133,3 +133,23 @@ def test_a_profile_names_training_mixing_and_evaluation(algorithm):
     assert re.search(r'[/"]training/', rounds)
     assert re.search(r'[/"]mixing/', rounds)
     assert re.search(r'[/"]evaluation/', evaluation)
+
+
+@pytest.mark.slow
+def test_an_odd_row_on_a_tiny_device_ends_no_run_in_a_block_or_a_batch(monkeypatch):
+    x = np.random.default_rng(0).normal(size=(420, 4)).astype(np.float32)
+    y = x[:, 0].copy()
+    x[7, 0] = 20
+
+    def train(call, devices, **settings):
+        dataset = {"train": [(x[n:400:devices], y[n:400:devices]) for n in range(devices)], "test": (x[400:], y[400:])}
+        settings |= {"algorithm": "fedavg", "models": "linear", "batch_size": 0, "rounds": 60, "eval_every": 60}
+        return call(dataset=dataset, **settings, host_devices=1, reference_dataset="none", verbose=False)
+
+    expected = train(ddjax.train, 2, learning_rate=0.05).summary["mse_mean"]
+    use_hardware(monkeypatch, "gpu")
+    alone = train(ddjax.train, 200, learning_rate=0.05).summary
+    with pytest.warns(UserWarning, match="diverge"):
+        batch = train(ddjax.sweep, 200, learning_rate=[0.05, 3]).query("round == 60")
+    np.testing.assert_allclose([alone["mse_mean"], *batch["mse_mean"]], [expected] * 2, rtol=1e-3)
+    assert [alone["device_steps"], *batch["device_steps"]] == [200 * 60] * 2

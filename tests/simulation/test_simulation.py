@@ -203,7 +203,7 @@ def test_bytes_are_exact_integers():
 
 @pytest.fixture(scope="module")
 def scripted():
-    """A simulation in which device 4 has given losses per round, and takes a given number of steps in each."""
+    """A simulation in which device 4 has given losses and steps per round, and a model that may break in round 1."""
 
     def make(script):
         algorithm = make_distillation(make_learners())
@@ -213,13 +213,19 @@ def scripted():
             loss = info.loss.at[4].set(script["losses"][state.round])
             return after, info._replace(loss=loss, steps=0 * info.steps + script["steps"])
 
-        return algorithm._replace(round=round)
+        def predict(state, x):
+            decisions = algorithm.predict(state, x)
+            certain = jax.nn.one_hot(decisions[4].argmin(1), CLASSES)
+            return decisions.at[4].set(jnp.where(script["breaks"] * state.round > 0, certain, decisions[4]))
 
-    return ddjax.Simulation(make, small_problem(), hyperparameters={"losses": np.ones(43, np.float32), "steps": 1})
+        return algorithm._replace(round=round, predict=predict)
+
+    script = {"losses": np.ones(43, np.float32), "steps": 1, "breaks": 1}
+    return ddjax.Simulation(make, small_problem(), hyperparameters=script)
 
 
-def with_losses(scripted, losses, steps=1):
-    script = {"losses": np.resize(np.array(losses, np.float32), 43), "steps": steps}
+def with_losses(scripted, losses, steps=1, breaks=1):
+    script = {"losses": np.resize(np.array(losses, np.float32), 43), "steps": steps, "breaks": breaks}
     return scripted.with_problem(small_problem(), script)
 
 
@@ -248,6 +254,13 @@ def test_a_loss_far_above_where_it_began_is_divergence_in_its_round(scripted, st
         with pytest.raises(ddjax.DivergedError, match="but was") as error:
             next(run)
         assert (error.value.round, error.value.device) == (expected, 4)
+
+
+def test_a_high_loss_of_a_healthy_model_is_no_divergence(scripted):
+    runs = [with_losses(scripted, losses, breaks=0) for losses in ([1], [1, 1e4, 1e8])]
+    plain, odd = ([*ddjax.iterate(run, key=KEY, rounds=12, eval_every=12)][-1][1] for run in runs)
+    np.testing.assert_array_equal(odd.score, plain.score)
+    assert (odd.round, odd.steps, odd.bytes) == (12, plain.steps, plain.bytes)
 
 
 def test_a_recording_stops_where_a_run_diverges(scripted):
