@@ -9,6 +9,8 @@ MOST_RUNS = 10**5  # of a sweep or a study
 MOST_STEPS = 10**6  # steps, epochs or iterations of one phase of training
 MOST_ITEMS = 10**7  # examples in a minibatch or a generated set, and entries along one axis of an array
 MOST_HOST_DEVICES = 1024
+MOST_SHARDS = 10**4  # of a sweep or a study
+MOST_GPUS = 1024  # of one process
 MOST_FLAG_FILES = 100  # that one command reads, with repetitions counted
 MOST_FLAG_BYTES = 10**6  # in all these files
 

@@ -219,17 +219,28 @@ class Run:
         earlier_rows: Sequence[Mapping[str, Any]] = (),
         **attributes: Any,
     ):
-        self.state = run = RunState(experiment, [*map(dict, earlier_rows)], Progress(0, 0.0, 0.0), **attributes)
-        self.trained = False
+        self.state = RunState(experiment, [], Progress(0, 0.0, 0.0), **attributes)
         self._callbacks = callbacks
+        self.rewind(resume, earlier_rows)
+
+    def rewind(
+        self, resume: tuple[Snapshot, Evaluation] | None = None, earlier_rows: Sequence[Mapping[str, Any]] = ()
+    ) -> None:
+        """Forget the rounds after `resume`, or all rounds; the run keeps its callbacks."""
+        run = self.state
+        self.trained = False
         self._recorded: Evaluation | None = None
         self._added: dict[str, Any] = {}
         self._stored_row: Mapping[str, Any] = {}
+        run.rows[:] = map(dict, earlier_rows)
         if resume:
             if run.rows and int(run.rows[-1]["round"]) == resume[1].round:
                 self._stored_row = run.rows.pop()
             run.snapshot, run.evaluation = resume
             run.progress = Progress(int(run.snapshot.state.round), run.snapshot.seconds_train, 0.0)
+        else:
+            run.snapshot = run.evaluation = None  # type: ignore[assignment]
+            run.progress = Progress(0, 0.0, 0.0)
 
     @property
     def checkpoint(self) -> tuple[Snapshot, Evaluation] | None:
@@ -254,13 +265,6 @@ class Run:
             seconds_evaluate=max(progress.seconds_evaluate, before.seconds_evaluate),
         )
         self.notify("on_progress")
-
-    def restart(self) -> None:
-        """Forget all rounds, so that the run begins again with its callbacks."""
-        run = self.state
-        run.snapshot = run.evaluation = self._recorded = None  # type: ignore[assignment]
-        run.rows.clear()
-        run.progress = Progress(0, 0.0, 0.0)
 
     def record(self, snapshot: Snapshot | Callable[[], Snapshot], evaluation: Evaluation) -> None:
         """Take what `iterate` or `iterate_batch` has yielded; a snapshot between two evaluations adds no row."""

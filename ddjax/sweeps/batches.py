@@ -1,8 +1,8 @@
 """Division of a sweep into batches, whose runs are computed in one program.
 
 Batching changes results by rounding. The division therefore depends only on the whole list of runs and on the execution
-plan, and never on timings, the number of workers or the runs that have finished. Only a batch that has a checkpoint
-outlives its division, as when the sweep grows. See `allocation` for batches that are split later.
+plan, and never on timings or the number of workers. A batch is only a way to execute runs, however: `programs` forms
+other batches where runs have finished or have checkpoints, and `allocation` and `shards` may split batches.
 """
 
 import dataclasses
@@ -29,7 +29,8 @@ class RunBatch(NamedTuple):
       width: number of runs for which that program is compiled; at least the number of `runs`.
       is_spread: whether the batch must use all accelerators of its process.
       work: nominal seconds of the batch, by which shards divide a sweep (see `Estimate.work`).
-      saved_key: the `key`, if the batch continues the checkpoint of an earlier division.
+      source: the checkpoint that has the runs, which an earlier process may have written for another batch.
+      repeats: the `key` of the batch of which this one is a further attempt, for some or all of its runs.
       maps: memory maps that its programs need (see `Estimate.maps`).
       accelerators: number of accelerators that the sweep has allocated to it.
       data_bytes: bytes of the data and the constants of its runs, if each run has its own.
@@ -39,7 +40,8 @@ class RunBatch(NamedTuple):
     width: int = 1
     is_spread: bool = False
     work: float = 0.0
-    saved_key: str = ""
+    source: SavedBatch | None = None
+    repeats: str = ""
     maps: int = 0
     accelerators: int = 1
     data_bytes: int = 0
@@ -51,9 +53,9 @@ class RunBatch(NamedTuple):
 
     @property
     def key(self) -> str:
-        """Name of the batch's checkpoints, which another batch with the same first run must not continue."""
+        """Name of the folder for the batch's checkpoints, into which no batch with other runs writes."""
         digest = hashlib.sha256(repr([run.name for run in self.runs]).encode()).hexdigest()
-        return self.saved_key or f"{self.name}-{digest[:6]}"
+        return self.repeats or f"{self.name}-{digest[:6]}"
 
     @property
     def label(self) -> str:
@@ -84,25 +86,38 @@ def find_first_run(key: str) -> str:
     return key.rpartition("-")[0]
 
 
-def restore_batch(batches: Sequence[RunBatch], saved: SavedBatch) -> list[RunBatch]:
-    """Take the runs of a checkpoint out of `batches`, and put them first, as the batch that continues it."""
-    runs = {run.name: run for batch in batches for run in batch.runs}
-    work = batches[0].work * saved.width / batches[0].width
-    restored = batches[0]._replace(
-        runs=[runs[name] for name in saved.rounds], width=saved.width, work=work, saved_key=saved.key
-    )
-    return [restored, *select_runs(batches, runs.keys() - saved.rounds.keys())]
+def measure_progress(round: int | None) -> float:
+    """Return a number by which the checkpoints of a run are ordered, given a value of `SavedBatch.rounds`."""
+    return math.inf if round is None else round
+
+
+def find_sources(saved: Iterable[SavedBatch]) -> dict[str, SavedBatch]:
+    """Return name → the checkpoint in which the run has come furthest; among equals, the one with the fewest runs."""
+    sources: dict[str, SavedBatch] = {}
+    for batch in sorted(saved, key=lambda batch: len(batch.rounds)):
+        for name, round in batch.rounds.items():
+            best = sources.setdefault(name, batch)
+            if measure_progress(round) > measure_progress(best.rounds[name]):
+                sources[name] = batch
+    return sources
+
+
+def replace_runs(batch: RunBatch, runs: Sequence[SweepRun], width: int) -> RunBatch:
+    """Return a batch of other runs of the same program, with the costs of these runs."""
+    work = batch.work * width / batch.width
+    data_bytes = batch.data_bytes * len(runs) // len(batch.runs)
+    return batch._replace(runs=runs, width=width, work=work, data_bytes=data_bytes)
 
 
 def select_runs(batches: Iterable[RunBatch], names: Collection[str]) -> list[RunBatch]:
-    """Keep only the runs with these names; a batch that loses runs keeps its program, but not its checkpoint."""
+    """Keep only the runs with these names; a batch that loses runs gets narrower."""
     selected = []
     for batch in batches:
         runs = [run for run in batch.runs if run.name in names]
         if len(runs) == len(batch.runs):
             selected.append(batch)
         elif runs:
-            selected.append(batch._replace(runs=runs, saved_key=""))
+            selected.append(replace_runs(batch, runs, len(runs)))
     return selected
 
 
@@ -111,7 +126,7 @@ def split_batch(batch: RunBatch, width: int) -> list[RunBatch]:
     if batch.width <= width:
         return [batch]
     starts = range(0, len(batch.runs), width)
-    return [batch._replace(runs=batch.runs[start : start + width], width=width) for start in starts]
+    return [replace_runs(batch, batch.runs[start : start + width], width) for start in starts]
 
 
 def divide_into_batches(

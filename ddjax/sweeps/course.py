@@ -50,8 +50,8 @@ from ddjax.sweeps.pool import Pool, open_local_workers
 from ddjax.sweeps.programs import (
     allocate_programs,
     describe_execution,
+    filter_programs,
     group_programs,
-    restore_batches,
     select_batches,
 )
 from ddjax.sweeps.reporter import Reporter
@@ -429,7 +429,6 @@ def execute(
             programs = group_programs(cells if todo and not is_divided else todo, store, pool, reporter)
         with waiting_for("writing the list of runs"):
             store.create(reporter.command, {"presets": command_line.presets or {}, **pool.environment}, tables)
-            restore_batches(programs, store.inventory, settings.runs_at_once, reporter.warn)
             if shard.total > 1 and todo:
                 division = _update_division(programs, store, shard, division if is_divided else None)
         shard_runs = _select_shard(cells, shard, division)
@@ -437,10 +436,11 @@ def execute(
             reporter.say(f"{len(shard_runs)} of them in shard {shard}")
         todo = [run for run in _select_shard(todo, shard, division) if not store.holds(run)]
         store.set_damaged_aside(todo)
-        finished = {run.name for run in cells if store.holds(run)}
+        # First, so that the progress of other shards cannot change the batches of this one.
+        programs = filter_programs(programs, {run.name for run in shard_runs})
+        programs = select_batches(programs, {run.name for run in todo}, store.inventory.find_sources(), pool)
         # Only now, because shards on nodes of different sizes must divide the same batches among themselves.
-        allocated = allocate_programs(programs, store, pool, settings.runs_at_once)
-        queues = select_batches(allocated, {run.name for run in todo}, {run.name for run in shard_runs} | finished)
+        queues = allocate_programs(programs, store, pool, settings.runs_at_once)
         if todo:
             reporter.say(describe_execution(queues, todo, pool, 1 if job else settings.runs_at_once))
         begun = None if settings.scheduler else frozenset(store.inventory.list_checkpoints())

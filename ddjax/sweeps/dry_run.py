@@ -18,13 +18,13 @@ from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
 from ddjax.sweeps import course, plan
 from ddjax.sweeps.allocation import Layout
-from ddjax.sweeps.batches import RunBatch
+from ddjax.sweeps.batches import RunBatch, select_runs
 from ddjax.sweeps.context import Context
 from ddjax.sweeps.estimates import Estimate, estimate_experiment
 from ddjax.sweeps.interpolation import find_family
 from ddjax.sweeps.plan import SweepRun, SweepSettings
 from ddjax.sweeps.pool import Pool, open_local_workers
-from ddjax.sweeps.programs import EstimatedQueue, allocate_programs, group_programs, restore_batches
+from ddjax.sweeps.programs import EstimatedQueue, allocate_programs, filter_programs, group_programs, select_batches
 from ddjax.sweeps.requirements import Memory, estimate_memory, estimate_result_bytes, select_largest
 from ddjax.sweeps.store import Store
 from ddjax.sweeps.training_job import TrainingJob
@@ -129,9 +129,31 @@ def _plan_programs(
     programs = group_programs(store.distinct, store, pool, context.reporter, measure)
     if unchecked := _select_further_values(store.distinct, {program.name for program in programs}):
         list(measure(unchecked, context.reporter.say))  # only for its refusals
-    restore_batches(programs, store.inventory, settings.runs_at_once, context.reporter.warn)
     division = shard.divide(programs, store.inventory.list_finished(), store.inventory.read_division())
-    return allocate_programs(programs, store, pool, settings.runs_at_once), division.runs
+    sources = store.inventory.find_sources()
+    finished = {run.name for run in store.distinct if store.holds(run)}
+    todo = division.runs.keys() - finished
+    queues = []
+    for share in _split_by_shard(programs, division.runs):
+        queues += filter_programs(share, finished)
+        queues += select_batches(share, todo, sources, pool)
+    order = {program.name: number for number, program in enumerate(programs)}
+    queues.sort(key=lambda queue: order[queue.name])
+    return allocate_programs(queues, store, pool, settings.runs_at_once), division.runs
+
+
+def _split_by_shard(programs: Sequence[EstimatedQueue], shards: Mapping[str, int]) -> list[list[EstimatedQueue]]:
+    """Return the programs of each shard, with only its runs."""
+    shares: dict[int, list[EstimatedQueue]] = {}
+    for program in programs:
+        batches: dict[int, list[RunBatch]] = {}
+        for batch in program.cells:
+            for number in {shards[run.name] for run in batch.runs}:
+                names = {run.name for run in batch.runs if shards[run.name] == number}
+                batches.setdefault(number, []).extend(select_runs([batch], names))
+        for number, own in batches.items():
+            shares.setdefault(number, []).append(program.with_batches(own))
+    return [shares[number] for number in sorted(shares)]
 
 
 def _select_further_values(runs: Sequence[SweepRun], built: Collection[str]) -> list[SweepRun]:

@@ -18,7 +18,7 @@ from ddjax.experiments.file_names import CONFIG, PLAN
 from ddjax.storage import layout
 from ddjax.storage.migration.runs import load_stored_config
 from ddjax.storage.mirror import Mirror
-from ddjax.sweeps.batches import SavedBatch
+from ddjax.sweeps.batches import SavedBatch, find_sources
 from ddjax.sweeps.tables import read_run
 
 UNFINISHED = "unfinished"
@@ -142,9 +142,13 @@ class Inventory:
             with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError, AttributeError):
                 content = json.loads((self._path / unit / _PROGRESS).read_text("utf-8"))
                 records = sorted(content["runs"].items(), key=lambda item: item[1]["number"])
-                rounds = {run: _find_round(record) for run, record in records}
+                rounds = {run: find_round(record) for run, record in records}
                 batches[key] = SavedBatch(key, rounds, content.get("width", len(rounds)), records[0][1])
         return [batches[key] for key in sorted(batches)]
+
+    def find_sources(self) -> dict[str, SavedBatch]:
+        """Return name → the checkpoint from which the run continues, for the runs that have one."""
+        return find_sources(self.read_checkpoints(self.list_checkpoints()))
 
     def read_division(self) -> Division | None:
         """Return the recorded division into shards, if there is one; raise `InputError` if its file is damaged."""
@@ -175,7 +179,7 @@ def _find_run_damage(folder: Path, names: Collection[str], sizes: Mapping[str, i
     return ""
 
 
-def _find_round(record: Mapping[str, Any]) -> int | None:
+def find_round(record: Mapping[str, Any]) -> int | None:
     """Return the round of a run in a checkpoint, or `None` if the run has ended.
 
     Commit 294d11f4 recorded only the round of the last evaluation.

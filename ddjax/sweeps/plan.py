@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.host import available_host_memory
-from ddjax.backend.limits import MOST_RUNS, check_count
+from ddjax.backend.limits import MOST_GPUS, MOST_RUNS, MOST_SHARDS, check_count
 from ddjax.backend.memo import Memo, share_results
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.rules import Sources, decide, imply_again
@@ -125,7 +125,10 @@ class SweepSettings:
         is_main=True,
     )
     gpus: int = _sweep(
-        0, "Number of GPUs of each process for which --dry_run plans; by default, it plans for this machine.", minimum=0
+        0,
+        "Number of GPUs of each process for which --dry_run plans; by default, it plans for this machine.",
+        minimum=0,
+        maximum=MOST_GPUS,
     )
     gpu_gigabytes: float = _sweep(0.0, "Memory of each of the --gpus, in GB of 10⁹ bytes.", minimum=0, maximum=2000)
     checkpoint_minutes: float = _sweep(
@@ -465,8 +468,10 @@ def process_precision(cells: Iterable[SweepRun]) -> str:
 def parse_shard(text: str) -> tuple[int, int]:
     """Parse `--shard` into the shard's number and the number of shards; raise `InputError` if it is malformed."""
     number, _, count = text.partition("/")
-    if not (number.isdecimal() and count.isdecimal() and int(number) < int(count)):
+    if not (number.isdecimal() and count.isdecimal() and float(number) < float(count)):
         raise InputError(f"shard must be i/n with i from 0 to n - 1, as in 0/4, or auto, got {text!r}")
+    if float(count) > MOST_SHARDS:
+        raise InputError(f"--shard={text} exceeds the limit of {MOST_SHARDS:,} shards; give a smaller n in i/n")
     return int(number), int(count)
 
 

@@ -218,13 +218,9 @@ class Pool:
         scalars: dict[str, Scalars] = {}  # of the active runs
         warn_once = functools.cache(self._warn)
         next_collection = time.monotonic() + COLLECT_EVERY
-        # A batch whose runs were only partly stored is repeated whole, because its members affect the rounding.
-        todo = {
-            run.name for program in programs for batch in program.cells for run in batch.runs if not store.holds(run)
-        }
 
         def begin(batch: RunBatch) -> bool:
-            runs = [run for run in batch.runs if run.name in todo]
+            runs = batch.runs
             display.begin_batch(batch)
             if all(map(store.holds, runs)):
                 display.end_batch(batch, False)
@@ -248,9 +244,8 @@ class Pool:
             elif not isinstance(event, Stopped):
                 outcomes = [failed_outcome(event)] * len(batch.runs) if isinstance(event, Exception) else event
                 for run, outcome in zip(batch.runs, outcomes, strict=True):
-                    if run.name in todo:
-                        scalars.pop(run.name).close()
-                        display.end(run, store.keep(run, outcome), outcome.trained is not None)
+                    scalars.pop(run.name).close()
+                    display.end(run, store.keep(run, outcome), outcome.trained is not None)
                 store.release_checkpoints(batch)
                 start = time.monotonic()
                 if start > next_collection:

@@ -1,10 +1,9 @@
 """The compiled programs of a sweep, each with its batches, their estimated costs and their accelerators."""
 
-import collections
 import dataclasses
 import functools
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from ddjax.experiments.construction.autotuning import LONG_RUN
 from ddjax.experiments.construction.derived import record_strategies
@@ -12,9 +11,8 @@ from ddjax.settings.record import describe_decisions
 from ddjax.settings.usage import needs_reference
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Allocation, Workload, allocate_accelerators
-from ddjax.sweeps.batches import RunBatch, find_first_run, restore_batch, select_runs, split_batch
+from ddjax.sweeps.batches import RunBatch, SavedBatch, replace_runs, select_runs, split_batch
 from ddjax.sweeps.interpolation import check_networks, estimate_programs
-from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.pool import Pool
 from ddjax.sweeps.reporter import SILENT, Reporter
@@ -146,39 +144,57 @@ def _describe_data(run: SweepRun, estimate: estimates.Estimate, described: set[t
         reporter.say("\n".join([run.label, *(f"  {line}" for line in estimate.details)]))
 
 
-def restore_batches(
-    programs: Sequence[BatchQueue], inventory: Inventory, runs_at_once: int, warn: Callable[[str], None]
-) -> None:
-    """Keep together the runs of each checkpoint that an earlier division into batches has left."""
-    keys = inventory.list_checkpoints().keys()
-    batches = [batch for program in programs for batch in program.cells]
-    program_of = {run.name: program for program in programs for batch in program.cells for run in batch.runs}
-    continued = {run.name for batch in batches if batch.key in keys for run in batch.runs}
-    earlier = {key for key in keys - {batch.key for batch in batches} if find_first_run(key) in program_of}
-    finished = inventory.list_finished()
-    for saved in inventory.read_checkpoints(earlier):
-        names = saved.rounds.keys()
-        if names <= finished or names & continued:
-            continue
-        program = program_of[find_first_run(saved.key)]
-        is_too_wide = 0 < runs_at_once < saved.width
-        shares_program = all(program_of.get(name) is program for name in names)
-        if is_too_wide or not shares_program:
-            warn(
-                f"the checkpoint {saved.key} belongs to a batch of {format_count(saved.width, 'run')}, which this "
-                "command does not train together, so they begin again"
-            )
-        else:
-            program.cells = collections.deque(restore_batch(program.cells, saved))
-            continued |= names
+def select_batches(
+    programs: Sequence[EstimatedQueue], todo: Collection[str], sources: Mapping[str, SavedBatch], pool: Pool
+) -> list[EstimatedQueue]:
+    """Return the batches that execute exactly the runs `todo`, each from its checkpoint in `sources`.
 
-
-def select_batches(programs: Sequence[BatchQueue], todo: Collection[str], allowed: Collection[str]) -> list[BatchQueue]:
-    """Keep only the batches that contain a run of `todo`, and in them only the `allowed` runs; both are names."""
+    A batch stays as it is unless it has lost runs, so that an interruption changes no bit of the results.
+    """
+    selected = []
     for program in programs:
-        batches = [batch for batch in program.cells if any(run.name in todo for run in batch.runs)]
-        program.cells = collections.deque(select_runs(batches, allowed))
-    return [program for program in programs if program.cells]
+        widest = max(batch.width for batch in program.cells)
+        batches = [*_continue_batches(program, todo, sources), *_begin_batches(program, todo, sources, pool)]
+        if batches:
+            selected.append(program.with_batches([part for batch in batches for part in split_batch(batch, widest)]))
+    return selected
+
+
+def _continue_batches(
+    program: EstimatedQueue, todo: Collection[str], sources: Mapping[str, SavedBatch]
+) -> Iterator[RunBatch]:
+    """Yield a batch for each checkpoint from which runs of the program continue."""
+    runs = {run.name: run for batch in program.cells for run in batch.runs if run.name in todo and run.name in sources}
+    for saved in {sources[name].key: sources[name] for name in runs}.values():
+        members = [runs[name] for name in saved.rounds if name in runs and sources[name] is saved]
+        width = len(members)
+        if len(members) == len(saved.rounds):
+            width = max(width, saved.width)
+        yield replace_runs(program.cells[0], members, width)._replace(source=saved)
+
+
+def _begin_batches(
+    program: EstimatedQueue, todo: Collection[str], begun: Collection[str], pool: Pool
+) -> list[RunBatch]:
+    """Return the batches of the runs that have not begun; those whose batches have lost runs are divided anew."""
+    whole = []
+    remaining: list[SweepRun] = []
+    for batch in program.cells:
+        runs = [run for run in batch.runs if run.name in todo and run.name not in begun]
+        if len(runs) == len(batch.runs):
+            whole.append(batch)
+        else:
+            remaining += runs
+    if not remaining:
+        return whole
+    joined = pool.job.divide(remaining, program.estimate, len(todo))
+    return [*whole, *(_add_costs(batch, program.estimate, pool.process_size) for batch in joined)]
+
+
+def filter_programs(programs: Sequence[EstimatedQueue], names: Collection[str]) -> list[EstimatedQueue]:
+    """Keep only the runs with these names, and the programs that have any."""
+    selections = ((program, select_runs(program.cells, names)) for program in programs)
+    return [program.with_batches(batches) for program, batches in selections if batches]
 
 
 def allocate_programs(
@@ -192,13 +208,12 @@ def allocate_programs(
     if runs_at_once:
         workloads = {name: _keep_batches_whole(workload) for name, workload in workloads.items()}
     allocations = allocate_accelerators(workloads, pool.process_size, pool.layout)
-    saved = store.inventory.list_checkpoints()
     allocated: list[EstimatedQueue] = []
     for program in programs:
         if program.estimate.is_spread or allocations[program.name] == Allocation(workloads[program.name].width):
             allocated.append(program)
         else:
-            allocated += _apply_allocation(program, allocations[program.name], saved)
+            allocated.append(_apply_allocation(program, allocations[program.name]))
     return allocated
 
 
@@ -209,16 +224,9 @@ def _keep_batches_whole(workload: Workload) -> Workload:
     return Workload(workload.divisible * workload.width, workload.latency, 1, math.ceil(workload.runs / workload.width))
 
 
-def _apply_allocation(program: EstimatedQueue, allocation: Allocation, saved: Collection[str]) -> list[EstimatedQueue]:
-    """Divide the batches of a program; several runs stay together if the key of their checkpoint is in `saved`."""
-    continued = []
-    divided = []
-    for batch in program.cells:
-        if batch.width > allocation.width and batch.key in saved:
-            continued.append(batch)
-        else:
-            divided += split_batch(batch._replace(accelerators=allocation.accelerators), allocation.width)
-    return [program.with_batches(batches) for batches in (continued, divided) if batches]
+def _apply_allocation(program: EstimatedQueue, allocation: Allocation) -> EstimatedQueue:
+    batches = [batch._replace(accelerators=allocation.accelerators) for batch in program.cells]
+    return program.with_batches([part for batch in batches for part in split_batch(batch, allocation.width)])
 
 
 def describe_execution(programs: Sequence[BatchQueue], todo: Sequence[SweepRun], pool: Pool, runs_at_once: int) -> str:

@@ -7,6 +7,8 @@ and leave runs out.
 this reading leaves no run out.
 """
 
+import heapq
+import itertools
 import os
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -14,7 +16,9 @@ from concurrent.futures import Future
 from typing import NamedTuple
 
 import jax
+import numpy as np
 
+from ddjax.backend.limits import MOST_SHARDS, check_count
 from ddjax.backend.waits import waiting_for
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
@@ -52,6 +56,41 @@ class ArrayTask(NamedTuple):
         return self.size == 1 or self.list_ids() != tuple(tasks[: self.size])
 
 
+class _Share(NamedTuple):
+    """Runs of one batch that go to the same shard, with the nominal seconds of each."""
+
+    program: BatchQueue
+    names: Sequence[str]
+    work_each: float
+
+    @property
+    def work(self) -> float:
+        return len(self.names) * self.work_each
+
+
+def _rank_by_work(share: _Share) -> float:
+    return -share.work
+
+
+def _split_shares(shares: Sequence[_Share], count: int) -> list[_Share]:
+    """Split the longest shares evenly, until there are `count` of them or each has one run."""
+    parts = [1] * len(shares)
+    divisible = [(-share.work, index) for index, share in enumerate(shares) if len(share.names) > 1]
+    heapq.heapify(divisible)
+    for _ in range(count - len(shares)):
+        if not divisible:
+            break
+        _, index = heapq.heappop(divisible)
+        parts[index] += 1
+        if parts[index] < len(shares[index].names):
+            heapq.heappush(divisible, (-shares[index].work / parts[index], index))
+    split = []
+    for share, number in zip(shares, parts, strict=True):
+        bounds = [len(share.names) * part // number for part in range(number + 1)]
+        split += [share._replace(names=share.names[start:end]) for start, end in itertools.pairwise(bounds)]
+    return split
+
+
 class Shard(NamedTuple):
     """Share of a sweep that one process executes.
 
@@ -84,6 +123,7 @@ class Shard(NamedTuple):
         if array is None:
             tasks = division.tasks if division and division.total == self.total else tuple(range(self.total))
             return self._replace(tasks=self.tasks or tasks)
+        check_count(array.size * self.total, MOST_SHARDS, "shards", "give --shard=auto a smaller array job")
         if division and array.is_resubmitted(division.tasks):
             tasks = division.tasks
             if len(tasks) * self.total != division.total:
@@ -107,26 +147,37 @@ class Shard(NamedTuple):
     def divide(self, programs: Sequence[BatchQueue], finished: Collection[str], earlier: Division | None) -> Division:
         """Give each run of `programs` to a shard; shards that start together must list the programs alike.
 
-        An `earlier` division into as many shards stays, and a new run follows the other runs of its batch. The other
-        batches are taken from the longest to the shortest, the unfinished ones first, and each goes to the shard that
-        would finish it first. A shard compiles each of its programs once.
+        An `earlier` division into as many shards stays. The other runs are taken batch by batch, from the longest to
+        the shortest, the unfinished ones first, and go to the shard that would finish them first. A shard compiles each
+        of its programs once. Batches are split only if a shard would otherwise have no work.
         """
         owners = dict(earlier.runs) if earlier and earlier.total == self.total else {}
-        loads = [0.0] * self.total
-        compiled: set[tuple[int, BatchQueue]] = set()
-        pairs = [(program, batch) for program in programs for batch in program.cells]
-        pairs.sort(key=lambda pair: -pair[1].work)  # which the next, stable sort keeps as the second criterion
-        pairs.sort(key=lambda pair: all(run.name in finished for run in pair[1].runs))
-        for program, batch in pairs:
-            number = next((owners[run.name] for run in batch.runs if run.name in owners), None)
-            if number is None:
-                compiling = [0.0 if (n, program) in compiled else _COMPILING for n in range(self.total)]
-                ends = [load + batch.work + seconds for load, seconds in zip(loads, compiling, strict=True)]
-                number = ends.index(min(ends))
-                loads[number] = ends[number]
-                compiled.add((number, program))
-            for run in batch.runs:
-                owners.setdefault(run.name, number)
+        loads = np.zeros(self.total)
+        is_busy = np.zeros(self.total, bool)
+        compiled: dict[BatchQueue, list[int]] = {program: [] for program in programs}
+        waiting = []
+        ended = []
+        for program in programs:
+            for batch in program.cells:
+                work = batch.work / len(batch.runs)
+                names = [run.name for run in batch.runs]
+                for number in (owners[name] for name in names if name in owners and name not in finished):
+                    loads[number] += work
+                    is_busy[number] = True
+                new = [name for name in names if name not in owners]
+                waiting.append(_Share(program, [name for name in new if name not in finished], work))
+                ended.append(_Share(program, [name for name in new if name in finished], work))
+        waiting = _split_shares([share for share in waiting if share.names], int((~is_busy).sum()))
+        ended = [share for share in ended if share.names]
+        for share in (*sorted(waiting, key=_rank_by_work), *sorted(ended, key=_rank_by_work)):
+            ends = loads + share.work + _COMPILING
+            ends[compiled[share.program]] -= _COMPILING
+            number = int(ends.argmin() if is_busy.all() else is_busy.argmin())
+            loads[number] = ends[number]
+            is_busy[number] = True
+            if number not in compiled[share.program]:
+                compiled[share.program].append(number)
+            owners |= dict.fromkeys(share.names, number)
         return Division(self.total, self.tasks, owners)
 
     def wait_for_others(self, stage: str) -> None:

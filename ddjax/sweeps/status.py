@@ -88,9 +88,7 @@ def _read_folder(path: Path, mirror: Mirror) -> SweepStatus:
     failed = inventory.list_failed()
     division = inventory.read_division()
     owners = division.runs if division else {}
-    checkpoints: dict[str, int | None] = {}
-    for batch in inventory.read_checkpoints(inventory.list_checkpoints()):
-        checkpoints |= batch.rounds
+    checkpoints = {name: source.rounds[name] for name, source in inventory.find_sources().items()}
     varied = _list_varied_settings(plan)
     runs = []
     for name, values in plan.items():

@@ -113,7 +113,7 @@ class Store:
         self.inventory = Inventory(path, self._mirror)
         self.postponed: dict[str, str] = {}
         self.workloads: dict[str, Workload] = {}
-        self._released: list[RunBatch] = []  # whose checkpoints can go
+        self._released: dict[str, Collection[str]] = {}  # key of checkpoints that can go → names of their runs
         self._finished: set[str] = set()  # at a URL: the runs that it has, or that are on their way
         self._unsent: list[str] = []  # files of finished runs
         self._outdated: list[str] = []  # files to delete at the URL once those have arrived
@@ -319,9 +319,12 @@ class Store:
 
     def holds(self, cell: SweepRun) -> bool:
         """Return whether a run is finished."""
-        if cell.name in self.inventory.damaged:
+        return self._holds_name(cell.name)
+
+    def _holds_name(self, name: str) -> bool:
+        if name in self.inventory.damaged:
             return False
-        return cell.name in self._finished if self._mirror.url else self._folder(cell.name).is_dir()
+        return name in self._finished if self._mirror.url else self._folder(name).is_dir()
 
     def has_failed(self, cell: SweepRun) -> bool:
         """Return whether the last attempt at a run has failed."""
@@ -353,10 +356,17 @@ class Store:
         return pd.read_csv(io.StringIO(results.to_csv()))
 
     def release_checkpoints(self, batch: RunBatch) -> None:
-        """Delete the checkpoints of a batch if all its runs are stored; at a URL, only once they are there too."""
-        if all(map(self.holds, batch.runs)):
-            shutil.rmtree(self.path / UNFINISHED / batch.key, ignore_errors=True)
-            self._released.append(batch)
+        """Delete the checkpoints that a batch has written or read, as far as all their runs are stored.
+
+        At a URL, they are deleted only once these runs are there too.
+        """
+        members: dict[str, Collection[str]] = {batch.key: [run.name for run in batch.runs]}
+        if batch.source:
+            members.setdefault(batch.source.key, batch.source.rounds.keys())
+        for key, names in members.items():
+            if all(map(self._holds_name, names)):
+                shutil.rmtree(self.path / UNFINISHED / key, ignore_errors=True)
+                self._released[key] = names
 
     def upload_if_idle(self) -> None:
         """Begin to upload the runs that have ended; while earlier ones are on their way, more can gather."""
@@ -564,7 +574,7 @@ class Store:
         Another process may have extended the sweep, so the folder's list of runs decides whether it is complete.
         """
         finished = self.inventory.list_finished()
-        keys = {batch.key for batch in self._released if all(run.name in finished for run in batch.runs)}
+        keys = {key for key, runs in self._released.items() if finished.issuperset(runs)}
         names = [
             name for name in self._mirror.list_names(self.path, complete=False) if name.startswith(f"{UNFINISHED}/")
         ]

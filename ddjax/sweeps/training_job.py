@@ -174,21 +174,35 @@ class _Training:
 
     def execute(self, mesh: jax.sharding.Mesh, like: Simulation | None) -> tuple[list[Outcome], Simulation | None]:
         """Return the outcomes and a simulation for the next batch; raise `Stopped` after saving if the sweep stops."""
-        groups: dict[Any, list[Run]] = {}
         try:
             for position, cell in enumerate(self._batch.runs):
                 with self._record_failure(cell.name):
                     run = self._runs[cell.name] = self._build(position, cell, mesh, like)
                     like = run.state.experiment.simulation
-                    # A run that had failed before the checkpoint begins again, without the others.
-                    is_saved = bool(self._checkpoints and self._checkpoints.find(cell.name))
-                    groups.setdefault((like.traced, is_saved), []).append(run)
-            for group in groups.values():
+            groups = self._group_runs()
+            for group in groups:
                 self._train_group(group, self._batch.width if len(groups) == 1 else len(group))
+            outcomes = self._outcomes.values()
+            if any(outcome.lacks_memory for outcome in outcomes) and any(outcome.texts for outcome in outcomes):
+                self._save()  # so that an interruption of the next attempt does not lose the finished runs
         finally:
             for run in self._list_active(self._runs.values()):
                 run.close()
         return [self._outcomes[cell.name] for cell in self._batch.runs], like
+
+    def _group_runs(self) -> list[list[Run]]:
+        """Group the active runs that share a program and are in the same round.
+
+        A run that has ended keeps its place among runs that continue, so that these get the same program as before.
+        """
+        active = self._list_active(self._runs.values())
+        keys = {run.state.name: (_find_program(run), run.checkpoint and run.state.progress.round) for run in active}
+        continued = {program: (program, round) for program, round in keys.values() if round is not None}
+        groups: dict[tuple, list[Run]] = {}
+        for name, run in self._runs.items():
+            if key := keys.get(name) or continued.get(_find_program(run)):
+                groups.setdefault(key, []).append(run)
+        return [*groups.values()]
 
     def _build(self, position: int, cell: SweepRun, mesh: jax.sharding.Mesh, like: Simulation | None) -> Run:
         start = time.perf_counter()
@@ -245,21 +259,37 @@ class _Training:
             self._timings[run.state.name] |= {"runs_at_once": len(group), "before": run.state.progress.seconds_train}
             with self._record_failure(run.state.name):
                 run.notify("on_start")
-        evaluations = {run.state.name: run.state.evaluation for run in group}
-        try:
-            if width > 1:
-                self._train_and_save(group, functools.partial(self._train_together, group, width))
-        except Stopped:
-            raise
-        except Exception as error:  # for example, a user's code does not work under `vmap`
-            self._channel.warn(f"a batch failed, so its runs are executed one at a time: {describe_failure(error)}")
-            for run in self._list_active(group):
-                if run.state.evaluation is not evaluations[run.state.name]:  # the batch has reused its memory
-                    run.restart()
+        if width > 1 and not self._try_together(group, width):
+            self._rewind(self._list_active(group))
         for run in self._list_active(group):
             self._timings[run.state.name]["runs_at_once"] = 1
             self._train_and_save([run], functools.partial(self._train_alone, run))
             self._began = time.perf_counter()
+
+    def _try_together(self, group: list[Run], width: int) -> bool:
+        """Train runs in one program, and return whether that has worked."""
+        try:
+            self._train_and_save(group, functools.partial(self._train_together, group, width))
+        except Stopped:
+            raise
+        except Exception as error:  # for example, memory runs out, or a user's code does not work under `vmap`
+            self._channel.warn(f"a batch failed, so its runs are executed one at a time: {describe_failure(error)}")
+            return False
+        return True
+
+    def _rewind(self, runs: Sequence[Run]) -> None:
+        """Take runs back to their last checkpoint, because the failed batch may have overwritten the states."""
+        for run in runs:
+            run.rewind()
+        if not self._checkpoints:
+            return
+        self._checkpoints.reload()
+        for run in runs:
+            name = run.state.name
+            rows = self._checkpoints.find(name).get("rows", ())
+            with self._record_failure(name):
+                run.rewind(self._checkpoints.restore(name, run.state.experiment), rows)
+                self._timings[name]["before"] = run.state.progress.seconds_train
 
     def _train_and_save(self, group: list[Run], train: Callable[[Callable[[], bool]], None]) -> None:
         while runs := self._list_active(group):
@@ -373,6 +403,10 @@ class _Training:
         if divergence:
             return Outcome(f"diverged: {summary['reason']}", texts, experiment.facts["files"])
         return Outcome(summarize_evaluation(last), texts, experiment.facts["files"], trained=last.seconds_train)
+
+
+def _find_program(run: Run) -> Any:
+    return run.state.experiment.simulation.traced
 
 
 def _format_local_test_scores(experiment: Experiment, state: Any, metric: str) -> str:

@@ -33,7 +33,7 @@ from ddjax.simulation import Simulation, memory
 from ddjax.storage import records
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Layout
-from ddjax.sweeps.batches import RunBatch
+from ddjax.sweeps.batches import RunBatch, select_runs
 from ddjax.sweeps.cells import Outcome, RunUpdate
 from ddjax.sweeps.lookahead import Lookahead
 from ddjax.sweeps.plan import SweepRun
@@ -440,19 +440,32 @@ def run_batch_on_worker(
 
     Meanwhile, idle cores compile the programs of the `upcoming` batches for the same accelerators.
 
-    If memory runs out, the batch gets a second attempt without what the sweep has kept of earlier runs. A run that was
-    spread only for speed gets a last attempt on one accelerator, where it needs neither copies of shared data nor
-    collective operations.
+    If memory runs out, the runs concerned get a second attempt without what the sweep has kept of earlier runs. A run
+    that was spread only for speed gets a last attempt on one accelerator, where it needs neither copies of shared data
+    nor collective operations. Each attempt continues from the last checkpoint.
     """
     outcomes = _run_batch(batch, upcoming, report, job, keeps_caches=True)
-    if any(outcome.lacks_memory for outcome in outcomes):
-        outcomes = _run_batch(batch, (), report, job, keeps_caches=False)
+    if positions := [position for position, outcome in enumerate(outcomes) if outcome.lacks_memory]:
+        for position, outcome in zip(positions, _repeat_runs(batch, positions, report, job), strict=True):
+            outcomes[position] = outcome
     first = outcomes[0]
     if batch.accelerators > 1 and not batch.is_spread and (first.lacks_memory or first.has_runtime_error):
         note = f"run {batch.label} failed on {batch.accelerators} accelerators, and is repeated on one: {first.reason}"
         report(batch.name, RunUpdate(0, note=note))
-        outcomes = _run_batch(batch._replace(accelerators=1), (), report, job, keeps_caches=False)
+        outcomes = _repeat_runs(batch._replace(accelerators=1), range(len(batch.runs)), report, job)
     return outcomes
+
+
+def _repeat_runs(
+    batch: RunBatch, positions: Sequence[int], report: Callable[[str, RunUpdate], None], job: Job
+) -> list[Outcome]:
+    """Execute the runs at these positions of a batch again; the sweep gets their reports as those of that batch."""
+
+    def report_for_batch(name: str, update: RunUpdate) -> None:
+        report(batch.name, update._replace(position=positions[update.position]))
+
+    (part,) = select_runs([batch], {batch.runs[position].name for position in positions})
+    return _run_batch(part._replace(repeats=batch.key), (), report_for_batch, job, keeps_caches=False)
 
 
 def _run_batch(

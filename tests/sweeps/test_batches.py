@@ -59,14 +59,22 @@ def test_timings_name_the_varied_settings_and_the_size_of_the_batch(batched):
 
 
 @pytest.mark.second_tier("integration")
-def test_results_depend_neither_on_interruptions_nor_on_shards(batched, tmp_path):
-    shutil.copytree(batched, tmp_path, dirs_exist_ok=True)
-    for name in read(batched).query("learning_rate == 0.3")["cell"].unique():
-        shutil.rmtree(tmp_path / "cells" / name)
+def test_results_do_not_depend_on_shards(batched, tmp_path):
     for shard in ("1/3", "2/3", "0/3"):
         call(*GRID, "--runs_at_once=3", f"--shard={shard}", f"--output_dir={tmp_path}")
     assert (tmp_path / "results.csv").read_bytes() == (batched / "results.csv").read_bytes()
     assert read(tmp_path, "timings")["runs_at_once"].equals(read(batched, "timings")["runs_at_once"])
+
+
+@pytest.mark.second_tier("integration")
+def test_runs_that_are_missing_from_several_batches_are_joined(batched, tmp_path):
+    shutil.copytree(batched, tmp_path, dirs_exist_ok=True)
+    missing = read(batched).query("learning_rate == 0.3")["cell"].unique()
+    for name in missing:
+        shutil.rmtree(tmp_path / "cells" / name)
+    call(*GRID, "--runs_at_once=3", f"--output_dir={tmp_path}")
+    pd.testing.assert_frame_equal(read(tmp_path), read(batched), rtol=1e-4)
+    assert read(tmp_path, "timings").set_index("cell")["runs_at_once"][missing].tolist() == [2, 2]
 
 
 @pytest.mark.second_tier("integration")

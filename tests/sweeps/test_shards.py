@@ -63,6 +63,28 @@ def test_a_division_stays_when_the_sweep_grows_and_another_size_divides_the_rema
     assert sorted(halves.runs[name] for name in halves.runs.keys() - finished) == [0, 0, 1, 1]
 
 
+@pytest.mark.parametrize(("total", "finished", "sizes"), [(2, 0, {8}), (8, 0, {2}), (16, 0, {1}), (4, 12, {1})])
+def test_batches_are_split_only_if_a_shard_would_have_no_work(total, finished, sizes):
+    runs = [SimpleNamespace(name=seed) for seed in range(16)]
+    program = BatchQueue(RunBatch(half, 8, work=8.0) for half in (runs[:8], runs[8:]))
+    owners = shards.Shard(0, total).divide([program], range(finished), None).runs
+    waiting = [owners[seed] for seed in range(finished, 16)]
+    assert {waiting.count(number) for number in range(total)} == sizes
+
+
+def test_new_runs_of_a_batch_go_to_all_shards():
+    runs = [SimpleNamespace(name=seed) for seed in range(5)]
+    earlier = Division(4, (), {0: 2})
+    owners = shards.Shard(0, 4).divide([BatchQueue([RunBatch(runs, 5, work=5.0)])], {0}, earlier).runs
+    assert owners == {0: 2, 1: 0, 2: 1, 3: 2, 4: 3}
+
+
+def test_an_array_with_too_many_tasks_is_refused():
+    task = shards.ArrayTask(0, 0, 10**9 - 1, 1, 10**9)
+    with pytest.raises(InputError, match="1,000,000,000 shards exceed"):
+        shards.Shard(array=task).place(None, False, print)
+
+
 @pytest.mark.second_tier("integration")
 def test_the_work_follows_the_devices_and_no_execution_strategy():
     def work(*flags):

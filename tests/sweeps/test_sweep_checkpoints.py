@@ -1,5 +1,6 @@
 """A run of a sweep is an ordinary run: it has checkpoints, all accelerators, models and callbacks."""
 
+import contextlib
 import json
 import re
 import shutil
@@ -19,8 +20,10 @@ from testlib.interruptions import signal_at
 import ddjax
 from ddjax.cli import status
 from ddjax.errors import InputError
+from ddjax.experiments.runner import Run
 from ddjax.simulation import Checkpoints, batch_runner, checkpoint, runner
-from ddjax.sweeps import checkpoints
+from ddjax.simulation.batch import Batch
+from ddjax.sweeps import checkpoints, pool
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched", "reused_programs")]
 TINY = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=9", "--eval_every=3", "--clock=phones:1"]
@@ -106,13 +109,97 @@ def test_a_sweep_that_grows_continues_its_checkpoints(tmp_path, capsys):
     assert len(re.findall(r"unfinished +round 4/9 ", capsys.readouterr().out)) == 2
     for shard in ("1/2", "0/2"):
         assert call(*flags, f"--output_dir={cut}", f"--shard={shard}") == 0
-    assert "learning_rate=0.1 and 1 more: resumed at round 4" in capsys.readouterr().err
+    assert capsys.readouterr().err.count("learning_rate=0.1 and 1 more: resumed at round 4") == 1
     assert not (cut / "unfinished").exists()
     assert call(*flags, f"--output_dir={whole}") == 0
     tables = [pd.read_csv(folder / "results.csv") for folder in (cut, whole)]
     pd.testing.assert_frame_equal(*tables, rtol=1e-4)  # other batches round differently
     assert call(*flags, "--runs_at_once=1", f"--output_dir={narrow}") == 0
-    assert "so they begin again" in capsys.readouterr().err
+    assert capsys.readouterr().err.count("resumed at round 4") == 2
+    pd.testing.assert_frame_equal(pd.read_csv(narrow / "results.csv"), tables[1], rtol=1e-4)
+    assert not (narrow / "unfinished").exists()
+
+
+RATES = SMALL | {"learning_rate": [0.1, 0.2, 0.3, 0.4], "runs_at_once": 4, "host_devices": 1}
+RATE_FLAGS = [*TINY[:-1], "--learning_rate=0.1,0.2,0.3,0.4", "--host_devices=1"]
+NO_MEMORY = jax.errors.JaxRuntimeError("RESOURCE_EXHAUSTED: Out of memory while trying to allocate 1024 bytes.")
+
+
+@pytest.fixture(scope="module")
+def undisturbed():
+    return ddjax.sweep(**RATES | {"runs_at_once": 1})
+
+
+def sweep_and_log(**settings):
+    """Return the table, and learning rate → the rounds that its callback has seen."""
+    rounds = {}
+    table = ddjax.sweep(
+        **settings, callbacks=[lambda row: rounds.setdefault(row["learning_rate"], []).append(row["round"])]
+    )
+    return table, rounds
+
+
+@posix_only
+def test_runs_continue_from_their_own_rounds_in_any_batch_and_shard(tmp_path, capsys, undisturbed):
+    flags = [*RATE_FLAGS, f"--output_dir={tmp_path}"]
+    for round, width in (4, 4), (7, 2):
+        with pytest.MonkeyPatch.context() as patch:
+            signal_at(patch, round)
+            patch.setattr(pool.Pool, "_choose", choose_if_idle)
+            assert call(*flags, f"--runs_at_once={width}") == 143
+    capsys.readouterr()
+    assert status.main(["status", str(tmp_path)]) == 0
+    assert re.findall(r"round (\d)/9", capsys.readouterr().out) == ["7", "7", "4", "4"]
+    logs = [sweep_and_log(**RATES, shard=f"{shard}/3", output_dir=tmp_path) for shard in range(3)]
+    assert all(rounds for _, rounds in logs)
+    rounds = {rate: seen for _, log in logs for rate, seen in log.items()}
+    assert rounds == {0.1: [6, 9], 0.2: [6, 9], 0.3: [3, 6, 9], 0.4: [3, 6, 9]}
+    pd.testing.assert_frame_equal(logs[-1][0], undisturbed, rtol=1e-4)
+    assert not (tmp_path / "unfinished").exists()
+
+
+def choose_if_idle(self, process, programs, starting, choose=pool.Pool._choose):
+    """Execute one batch at a time, however many cores the process has."""
+    return None if self._running or starting else choose(self, process, programs, starting)
+
+
+def test_a_further_value_trains_only_the_new_runs(tmp_path, undisturbed):
+    ddjax.sweep(**RATES | {"learning_rate": [0.1, 0.3]}, output_dir=tmp_path)
+    table, rounds = sweep_and_log(**RATES, output_dir=tmp_path)
+    assert rounds == {0.2: [0, 3, 6, 9], 0.4: [0, 3, 6, 9]}
+    assert pd.read_csv(tmp_path / "timings.csv")["runs_at_once"].tolist() == [2] * 4
+    pd.testing.assert_frame_equal(table, undisturbed, rtol=1e-4)
+
+
+@pytest.mark.filterwarnings("ignore:.*a batch failed")
+@pytest.mark.parametrize("failures", [0, 1, 2], ids=["the batch", "a run too", "both attempts of a run"])
+def test_a_lack_of_memory_loses_no_round_and_repeats_no_finished_run(tmp_path, monkeypatch, undisturbed, failures):
+    advance, train_alone = Batch.advance, Run.train
+    errors = [NO_MEMORY] * failures
+
+    def advance_and_fail(self, states, totals, start, until):
+        results = advance(self, states, totals, start, until)  # which overwrites the states
+        if until == 5:
+            raise NO_MEMORY
+        return results
+
+    def train_or_fail(self, pauses):
+        if errors and self.state.experiment.record.learning_rate == 0.2:
+            raise errors.pop()
+        train_alone(self, pauses)
+
+    monkeypatch.setattr(Batch, "advance", advance_and_fail)
+    monkeypatch.setattr(Run, "train", train_or_fail)
+    settings = RATES | {"checkpoint_minutes": 1e-9, "output_dir": tmp_path}
+    with pytest.warns(UserWarning, match="1 of 4 runs failed") if failures == 2 else contextlib.nullcontext():
+        table, rounds = sweep_and_log(**settings)
+    if failures == 2:
+        table, later = sweep_and_log(**settings)
+        assert later.keys() == {0.2}
+        rounds[0.2] += later[0.2]
+    assert rounds == {rate: [0, 3, 3, 6, 9] for rate in RATES["learning_rate"]}  # a resumed run repeats its last row
+    pd.testing.assert_frame_equal(table, undisturbed, rtol=1e-4)
+    assert not (tmp_path / "unfinished").exists()
 
 
 @pytest.mark.second_tier("integration")
