@@ -1,11 +1,15 @@
 """What this machine's accelerators are, and how much memory they have. A CPU uses the memory of the host."""
 
 import ctypes
+import math
+import os
 import re
 from typing import Any
 
 import jax
 from jax.sharding import Mesh
+
+from ddjax.errors import InputError
 
 _SMALL_GPU_BYTES = 12 * 10**9  # about what JAX may use of a T4
 
@@ -66,6 +70,27 @@ def accelerator_memory_limit(accelerator: Any) -> int:
     if has_unknown_memory(accelerator):
         return _SMALL_GPU_BYTES
     return (accelerator.memory_stats() or {}).get("bytes_limit", 0)
+
+
+def predict_gpu_memory_limit(capacity: float) -> int:
+    """Return the bytes that JAX would use of a GPU with `capacity` bytes, given this process's environment.
+
+    By default, JAX's pool may grow over all that the driver leaves. Without preallocation, it stays within 75 %.
+
+    Raises:
+      InputError: `XLA_CLIENT_MEM_FRACTION` is no fraction.
+    """
+    preallocates = os.environ.get("XLA_PYTHON_CLIENT_PREALLOCATE") not in ("false", "False", "0")
+    text = os.environ.get("XLA_CLIENT_MEM_FRACTION") or os.environ.get("XLA_PYTHON_CLIENT_MEM_FRACTION")
+    if not text:
+        return int(capacity * (0.99 if preallocates else 0.75))
+    try:
+        fraction = float(text)
+    except ValueError:
+        fraction = math.nan
+    if not 0 < fraction <= 1:
+        raise InputError(f"XLA_CLIENT_MEM_FRACTION must be a positive number up to 1, got {text!r}")
+    return int(capacity * fraction)
 
 
 def obtainable_accelerator_memory(accelerator: Any) -> int:

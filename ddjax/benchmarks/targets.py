@@ -1,7 +1,6 @@
 """Target accelerators: XLA can compile for them without the hardware, if their compiler is installed."""
 
 import importlib.util
-import os
 import re
 from collections.abc import Callable
 from importlib.metadata import requires, version
@@ -11,9 +10,10 @@ from typing import NamedTuple
 import jax
 
 from ddjax.backend import unstable
+from ddjax.backend.accelerators import predict_gpu_memory_limit
 from ddjax.backend.host import read_xla_flags
 from ddjax.errors import InputError
-from ddjax.registry import Argument, Entry, Registry, number_in_range
+from ddjax.registry import Argument, Entry, Registry
 from ddjax.text.phrases import install_hint
 
 # Number of chips → shape of the slice.
@@ -55,15 +55,9 @@ def _h100(chips: int) -> Target:
     memory, bandwidth = (
         int(re.findall(rf"{name}: (\d+)", description)[0]) for name in ("device_memory_size", "memory_bandwidth")
     )
-    # By default, JAX's pool may grow over all that the driver leaves.
-    fraction = os.environ.get("XLA_CLIENT_MEM_FRACTION") or os.environ.get("XLA_PYTHON_CLIENT_MEM_FRACTION") or "0.99"
-    try:
-        usable = number_in_range(0, 1, positive=True)(fraction)  # fraction of a GPU's memory that JAX may take
-    except ValueError as error:
-        raise InputError(f"XLA_CLIENT_MEM_FRACTION {error}, got {fraction!r}") from None
     newer = importlib.util.find_spec("jax_cuda13_plugin")
     package, extra = ("jax-cuda13-plugin", "cuda13") if newer else ("jax-cuda12-plugin", "cuda")
-    return Target(f"h100:{chips}", "gpu", chips, int(usable * memory), bandwidth, None, package, extra)
+    return Target(f"h100:{chips}", "gpu", chips, predict_gpu_memory_limit(memory), bandwidth, None, package, extra)
 
 
 def _one_of(counts: tuple[int, ...]) -> Callable[[str], int]:
