@@ -236,8 +236,8 @@ def sweep(
         configurations. With `shard`, it has the runs that all shards have finished so far, and may be empty.
         With `dry_run`, it is the plan instead, with a row for each compiled program: the settings that tell programs
         apart, `runs`, `finished`, `batch_width`, `accelerators`, `run_bytes`, `batch_bytes` and `shards`. Its `attrs`
-        have the peaks `host_bytes` and `accelerator_bytes`, `result_bytes` and `checkpoint_bytes` for the disk, and the
-        number of `busy_shards`.
+        have the peaks `host_bytes` and `accelerator_bytes`, the `request_bytes` of a process, `result_bytes` and
+        `checkpoint_bytes` for the disk, and the number of `busy_shards`.
 
     Raises:
       InputError: a setting, the data or the output folder is unsuitable, or every run has failed.

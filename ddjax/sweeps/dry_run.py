@@ -1,14 +1,18 @@
 """The dry run of a sweep, which plans it with the functions that a real sweep uses, but trains and writes nothing."""
 
+import dataclasses
+import itertools
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 import pandas as pd
 
 from ddjax.backend import sharding
-from ddjax.backend.accelerators import current_accelerator
+from ddjax.backend.accelerators import current_accelerator, predict_gpu_memory_limit
+from ddjax.backend.compiler_threads import count_compiler_threads
 from ddjax.backend.plan import UNDERESTIMATE, make_gpu_plan
 from ddjax.backend.waits import waiting_for
 from ddjax.experiments.construction import capacity, execution, inputs
@@ -25,14 +29,21 @@ from ddjax.sweeps.interpolation import find_family
 from ddjax.sweeps.plan import SweepRun, SweepSettings
 from ddjax.sweeps.pool import Pool, open_local_workers
 from ddjax.sweeps.programs import EstimatedQueue, allocate_programs, filter_programs, group_programs, select_batches
-from ddjax.sweeps.requirements import Memory, estimate_memory, estimate_result_bytes, select_largest
+from ddjax.sweeps.requirements import (
+    Memory,
+    choose_request,
+    estimate_cached_data,
+    estimate_host_peak,
+    estimate_memory,
+    estimate_result_bytes,
+    select_largest,
+)
 from ddjax.sweeps.store import Store
 from ddjax.sweeps.training_job import TrainingJob
 from ddjax.text.phrases import format_count
 from ddjax.text.units import format_bytes
 
 _WORTH_COMPILING = 50 * 10**6  # bytes of a round's temporary arrays, as estimated from shapes
-_MARGIN = 1.4  # a quarter for the error of the estimate, and an eighth for the data that a sweep caches
 _SIZES = "run_bytes", "batch_bytes"
 
 
@@ -55,11 +66,14 @@ def plan_dry_run(command_line: GivenSettings, context: Context) -> pd.DataFrame:
         context.reporter.say("note: this plan is for one worker with the accelerators below")
     context = context.place_shard(path)
     process = Record(host_devices=command_line.values["host_devices"], precision=plan.process_precision(runs))
+    if settings.gpus:
+        process = _leave_out_gpu_settings(process)
     store = course.open_store(runs, path, context)
     with open_local_workers(process, context.reporter) as pool:
+        job = pool.job = _MeasuringJob(settings, is_shared=context.shard.total > 1 or bool(settings.scheduler))
         course.check_stored_work(store, pool, context, has_work=not all(map(store.holds, store.distinct)))
         with waiting_for("loading the data and checking each program"):
-            programs, shards = _plan_programs(store, pool, settings, context)
+            programs, shards = _plan_programs(store, pool, job, context)
     finished = {run.name for run in store.distinct if store.holds(run)}
     rows = _size_programs(programs, finished, shards)
     table = _tabulate_programs(rows, command_line.present)
@@ -68,10 +82,23 @@ def plan_dry_run(command_line: GivenSettings, context: Context) -> pd.DataFrame:
     return table
 
 
+def _leave_out_gpu_settings(settings: Record) -> Record:
+    """Reset the settings that only a GPU can follow; they change no array's size or type."""
+    changes: dict[str, Any] = {}
+    if settings.precision in execution.REDUCED_PRECISIONS:
+        changes["precision"] = "float32"
+    if settings.cuda_graph:
+        changes["cuda_graph"] = False
+    return dataclasses.replace(settings, **changes) if changes else settings
+
+
 class _MeasuringJob(TrainingJob):
     """Job that adds to each estimate what only a dry run needs; it is never executed."""
 
     largest: Collection[str] = ()  # names of the runs that have the most devices of their family
+
+    def prepare(self, run: SweepRun, mesh: jax.sharding.Mesh) -> SweepRun:
+        return run._replace(settings=_leave_out_gpu_settings(run.settings)) if self.settings.gpus else run
 
     def describe(self, run: SweepRun, experiment: Experiment, estimate: Estimate) -> Estimate:
         dataset = inputs.load_device_dataset(run.settings)
@@ -88,8 +115,9 @@ class _MeasuringJob(TrainingJob):
 def _estimate_for_gpus(run: SweepRun, job: _MeasuringJob) -> Estimate:
     """Build a run on any accelerator with the plan of the GPUs that the user has named, and fit it into these."""
     settings = job.settings
-    memory = round(settings.gpu_gigabytes * 1e9)
+    memory = predict_gpu_memory_limit(settings.gpu_gigabytes * 1e9)
     mesh = sharding.make_device_mesh([current_accelerator()])
+    run = job.prepare(run, mesh)
     with blaming(run.grid.name), blaming(f"run {run.label}"), execution.precision_scope(run.settings):
         experiment = build_experiment(run.settings, mesh, plan=make_gpu_plan(memory))
         estimate = estimate_experiment(experiment)._replace(accelerator_memory=memory, free_memory=memory)
@@ -108,11 +136,11 @@ def _estimate_for_gpus(run: SweepRun, job: _MeasuringJob) -> Estimate:
 
 
 def _plan_programs(
-    store: Store, pool: Pool, settings: SweepSettings, context: Context
+    store: Store, pool: Pool, job: _MeasuringJob, context: Context
 ) -> tuple[list[EstimatedQueue], Mapping[str, int]]:
     """Return the programs with their batches, and name → shard for the runs, as `course.execute` finds them."""
     shard = context.shard
-    job = pool.job = _MeasuringJob(settings, is_shared=shard.total > 1 or bool(settings.scheduler))
+    settings = job.settings
     largest: dict[tuple, SweepRun] = {}
     for run in sorted(store.distinct, key=lambda run: -run.settings.devices):
         largest.setdefault(find_family(run), run)
@@ -251,23 +279,33 @@ def _sum_requirements(programs: Sequence[_Program], accelerators: int, model_meg
     If all are finished, all count, because the test runs of a selection may follow.
     """
     is_finished = all(sized.finished == len(sized.batch.runs) for program in programs for sized in program.batches)
-    by_shard: dict[int, list[Memory]] = {}
+    by_shard: dict[int, dict[int, list[_Batch]]] = {}  # shard → number of a program → its batches
     results = 0
-    for program in programs:
+    for number, program in enumerate(programs):
         results += sum(estimate_result_bytes(run, program.estimate, model_megabytes) for run in program.runs)
         for sized in program.batches:
             if is_finished or sized.finished < len(sized.batch.runs):
-                by_shard.setdefault(sized.shard, []).append(sized.memory)
-    peaks = [select_largest(batches, accelerators) for batches in by_shard.values()]
-    hosts = [max(batch.process for batch in active) + sum(batch.host for batch in active) for active in peaks]
-    checkpoints = 2 * sum(batch.checkpoint for active in peaks for batch in active)  # while one replaces the last
+                by_shard.setdefault(sized.shard, {}).setdefault(number, []).append(sized)
+    shares = [[*share.values()] for share in by_shard.values()]
+    host = max(_estimate_shard_peak(share, accelerators) for share in shares)
+    batches = [[sized.memory for sized in itertools.chain(*share)] for share in shares]
+    active = [batch for own in batches for batch in select_largest(own, accelerators)]
+    checkpoints = 2 * sum(batch.checkpoint for batch in active)  # while one replaces the last
     return {
-        "host_bytes": round(max(hosts, default=0)),
-        "accelerator_bytes": round(max((x.accelerator for batches in by_shard.values() for x in batches), default=0)),
+        "host_bytes": round(host),
+        "request_bytes": choose_request(host),
+        "accelerator_bytes": round(max(batch.accelerator for batch in itertools.chain(*batches))),
         "result_bytes": results,
         "checkpoint_bytes": checkpoints,
         "busy_shards": len(by_shard),
     }
+
+
+def _estimate_shard_peak(programs: Sequence[Sequence[_Batch]], accelerators: int) -> float:
+    """Estimate the peak bytes on the host of a shard, given its batches for each program."""
+    memories = [[sized.memory for sized in batches] for batches in programs]
+    cached = estimate_cached_data((sized.batch, sized.memory) for sized in itertools.chain(*programs))
+    return estimate_host_peak(memories, accelerators, count_compiler_threads()) + cached
 
 
 def _format_table(table: pd.DataFrame) -> str:
@@ -290,8 +328,9 @@ def _describe_totals(table: pd.DataFrame, pool: Pool, settings: SweepSettings, s
     if idle := shards - totals["busy_shards"]:
         lines.append(f"           {idle:,} of the shards would have no run to execute")
     host = totals["host_bytes"]
-    request = math.ceil(_MARGIN * host / 1e9)
-    lines.append(f"memory     request {request:,} GB per process; the host's peak is about {format_bytes(host)}")
+    gigabytes, rest = divmod(totals["request_bytes"], 10**9)
+    request = f"{totals['request_bytes'] // 10**6} MB" if rest else f"{gigabytes} GB"  # as Slurm takes no fractions
+    lines.append(f"memory     request {request} per process; the host's peak is about {format_bytes(host)}")
     if accelerator := totals["accelerator_bytes"]:
         lines.append(f"           the largest batch takes about {format_bytes(accelerator)} of each accelerator")
     results = totals["result_bytes"]

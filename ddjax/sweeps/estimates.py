@@ -65,6 +65,8 @@ class Estimate(NamedTuple):
       compiled_share: the fraction of a round's temporary arrays that remains after the compiler has fused operations
         and reused buffers; `None` unless a dry run has compiled the round.
       calls_kernels: whether the round calls ddjax's C++ kernels.
+      examples: number of private examples of all devices; one that several devices hold counts for each.
+      local_tests: number of examples in the local test sets of all devices.
     """
 
     operations: float
@@ -94,6 +96,8 @@ class Estimate(NamedTuple):
     dataset_bytes: int = 0
     compiled_share: float | None = None
     calls_kernels: bool = False
+    examples: int = 0
+    local_tests: int = 0
 
     @property
     def temporary_bytes(self) -> int:
@@ -134,6 +138,7 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
     per_round = _EQUATION * operation_count(program) + state / hardware.bandwidth
     flops = estimate_flops(experiment)
     population = experiment.population
+    private_test = experiment.problem.private_test
     arithmetic, latency = estimate_time_components(flops, rounds, hardware.flops)
     updating = rounds * sum(map(unpadded_bytes, jax.tree.leaves(population.shapes))) / hardware.bandwidth
     return Estimate(
@@ -161,6 +166,8 @@ def estimate_experiment(experiment: Experiment) -> Estimate:
         replicated=sum(map(unpadded_bytes, jax.tree.leaves((experiment.problem.reference, experiment.problem.x_test)))),
         state_bytes=state,
         calls_kernels=any(name == KERNEL_PRIMITIVE for name, *_ in outline_program(program)),
+        examples=int(np.asarray(experiment.problem.private_counts).sum()),
+        local_tests=len(private_test[2]) if private_test else 0,
     )
 
 

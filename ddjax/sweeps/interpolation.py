@@ -15,7 +15,18 @@ from ddjax.sweeps.plan import SweepRun
 
 _ALWAYS_BUILT = 8  # numbers of devices
 _GAP = 2  # largest ratio of two built numbers; a quadratic cost between them is then off by at most an eighth
-_LINEAR = "operations", "compiling", "memory", "round_memory", "overhead", "work", "state_bytes", "dataset_bytes"
+_LINEAR = (
+    "operations",
+    "compiling",
+    "memory",
+    "round_memory",
+    "overhead",
+    "work",
+    "state_bytes",
+    "dataset_bytes",
+    "examples",
+    "local_tests",
+)
 
 
 class Neighbors(NamedTuple):

@@ -4,6 +4,13 @@ from ddjax.experiments.sweep_runs import SweepRun
 from ddjax.simulation.simulation import Simulation, count_constant_bytes, drop_data
 
 _MOST_BYTES = 2**27  # of all constants in a cache
+_CACHED_PROGRAMS = 32  # per process
+_FEWEST_CACHED_PROGRAMS = 8  # per accelerator
+
+
+def count_cached_programs(accelerators: int) -> int:
+    """Return how many programs each accelerator of a process with so many accelerators keeps."""
+    return max(_FEWEST_CACHED_PROGRAMS, _CACHED_PROGRAMS // accelerators)
 
 
 class ProgramCache:

@@ -37,11 +37,10 @@ from ddjax.sweeps.batches import RunBatch, select_runs
 from ddjax.sweeps.cells import Outcome, RunUpdate
 from ddjax.sweeps.lookahead import Lookahead
 from ddjax.sweeps.plan import SweepRun
-from ddjax.sweeps.program_cache import ProgramCache
+from ddjax.sweeps.program_cache import ProgramCache, count_cached_programs
 from ddjax.sweeps.training_job import TrainingJob
 
-_CACHED_PROGRAMS = 32  # per process
-_FEWEST_CACHED_PROGRAMS = 8  # per accelerator
+CACHED_SHARE = 1 / 8  # of the free memory, in which a process keeps the data of earlier runs
 
 
 class Job(Protocol):
@@ -152,13 +151,13 @@ def start_worker(settings: Record, own_process: bool = True) -> int:
     _is_own_process = own_process
     execution.configure_jax(settings, own_process=own_process, shares_run=False)
     devices = jax.local_devices()
-    capacity = max(_FEWEST_CACHED_PROGRAMS, _CACHED_PROGRAMS // len(devices))
+    capacity = count_cached_programs(len(devices))
     _accelerators[:] = _idle[:] = [_Accelerator(device, ProgramCache(capacity)) for device in devices]
     return len(_accelerators)
 
 
 def forget_sweep() -> None:
-    """Drop the data and the programs of earlier runs; the next runs may keep data in an eighth of the free memory."""
+    """Drop the data and the programs of earlier runs; the next runs may keep data in a share of the free memory."""
     global _memo, _lookahead
     with host.shrink_arenas(_is_own_process):
         _lookahead.close()
@@ -166,7 +165,7 @@ def forget_sweep() -> None:
             accelerator.forget()
         _memo.clear()
     free = min(memory.available_run_memory(), host.available_host_memory())
-    _memo = Memo(free / 8)
+    _memo = Memo(CACHED_SHARE * free)
     _lookahead = Lookahead(count_compiler_threads(), free / 16)
     for accelerator in _accelerators:
         accelerator.free_at_start = free_accelerator_memory(accelerator.device) or 0

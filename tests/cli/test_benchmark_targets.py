@@ -312,7 +312,10 @@ def test_a_compiler_of_another_version(spec, package, monkeypatch, tmp_path, cap
 def test_memory_of_a_gpu_is_what_jax_takes(monkeypatch):
     monkeypatch.delenv("XLA_CLIENT_MEM_FRACTION", raising=False)
     monkeypatch.delenv("XLA_PYTHON_CLIENT_MEM_FRACTION", raising=False)
+    monkeypatch.delenv("XLA_PYTHON_CLIENT_PREALLOCATE", raising=False)
     usual = targets.TARGETS.parse("h100:1").build().available_bytes
+    monkeypatch.setenv("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+    assert targets.TARGETS.parse("h100:1").build().available_bytes == pytest.approx(usual * 0.75 / 0.99, abs=2)
     monkeypatch.setenv("XLA_CLIENT_MEM_FRACTION", "0.9")
     assert targets.TARGETS.parse("h100:1").build().available_bytes == pytest.approx(usual * 0.9 / 0.99, abs=2)
     assert 80e9 < usual < 86e9

@@ -1,6 +1,7 @@
 """The dry run of a sweep, against what the real sweep then does."""
 
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -9,7 +10,7 @@ import pytest
 import ddjax
 from ddjax.cli.sweep import main
 from ddjax.errors import InputError
-from ddjax.sweeps import estimates
+from ddjax.sweeps import estimates, requirements
 
 SMALL = {"dataset": "digits", "models": "linear", "verbose": False}
 SECOND_TIER = pytest.mark.second_tier("integration")
@@ -38,7 +39,7 @@ def test_the_command_prints_a_plan_and_writes_nothing(tmp_path, monkeypatch, cap
     assert main(["sweep", "--dry_run", "--algorithm=local", "--models=linear", "--devices=4,8", "--seeds=3"]) == 0
     output = capsys.readouterr().out
     assert "6 runs in 2 compiled programs; 0 done already" in output
-    assert "request 1 GB per process" in output
+    assert 500 < int(re.search(r"request (\d+) MB per process", output)[1]) <= 1000
     assert not any(tmp_path.iterdir())
 
 
@@ -97,6 +98,68 @@ def test_named_gpus_decide_the_width_of_batches_and_whether_a_run_is_spread():
     assert spread["accelerators"] == 8
     with pytest.raises(InputError, match=r"needs at least .* is available on a GPU; .* reference_size"):
         ddjax.sweep(**settings, gpus=1, gpu_gigabytes=0.9 * tables / 1e9)
+
+
+@pytest.mark.parametrize("settings", [{"precision": "tf32", "cuda_graph": True}, {"precision": "bfloat16"}])
+def test_a_plan_for_gpus_takes_their_settings_but_a_plan_for_a_cpu_does_not(settings):
+    settings = SMALL | settings | {"algorithm": "local", "devices": 4, "dry_run": True}
+    assert len(ddjax.sweep(**settings, gpus=1, gpu_gigabytes=80)) == 1
+    with pytest.raises(InputError, match="only available on GPUs"):
+        ddjax.sweep(**settings)
+
+
+@SECOND_TIER
+@pytest.mark.parametrize(
+    ("variable", "value"), [("XLA_PYTHON_CLIENT_PREALLOCATE", "false"), ("XLA_CLIENT_MEM_FRACTION", "0.75")]
+)
+def test_a_plan_for_gpus_counts_on_what_jax_may_use(monkeypatch, variable, value):
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(InputError, match="3 MB is available on a GPU"):
+        ddjax.sweep(**SMALL, algorithm="distillation", devices=512, dry_run=True, gpus=1, gpu_gigabytes=0.004)
+
+
+def test_every_shard_of_gpus_gets_runs():
+    settings = SMALL | {"algorithm": "local", "devices": 4, "rounds": 3000, "seeds": 40, "dry_run": True}
+    plan = ddjax.sweep(**settings, gpus=1, gpu_gigabytes=80, shard="0/20")
+    assert plan.attrs["busy_shards"] == 20
+    assert plan["batch_width"].tolist() == [2]
+
+
+@SECOND_TIER
+def test_the_size_of_the_results_counts_the_local_test_sets(tmp_path):
+    settings = SMALL | {"algorithm": "local", "devices": 100, "partition": "overlapping_iid", "rounds": 2}
+    settings |= {"examples_per_device": 2000, "private_test": 0.25}
+    predicted = ddjax.sweep(**settings, dry_run=True).attrs["result_bytes"]
+    ddjax.sweep(**settings, output_dir=tmp_path)
+    written = sum(map(len, read_folder(tmp_path / "cells").values()))
+    assert written <= predicted <= 2 * written
+
+
+def test_the_peak_grows_with_the_programs_until_the_cache_is_full():
+    memory = requirements.Memory(process=0, host=0, accelerator=0, accelerators=1, checkpoint=0, data=0, compiling=1)
+    one, kept, more = (requirements.estimate_host_peak([[memory]] * count, 1, 0) for count in (1, 32, 100))
+    assert kept == more == 32 * one > 0
+
+
+def test_a_request_leaves_a_margin_but_is_not_doubled_by_rounding():
+    for peak in np.geomspace(4e8, 1e12, 500):
+        assert 1.25 * peak < requirements.choose_request(peak) < 1.75 * peak
+
+
+@pytest.mark.parametrize(
+    ("settings", "name"),
+    [
+        ({"shard": "0/1000000000"}, "shard"),
+        ({"shard": "0/" + "9" * 5000}, "shard"),
+        ({"gpus": 10**9, "gpu_gigabytes": 80}, "gpus"),
+        ({"gpus": 1, "gpu_gigabytes": 10**9}, "gpu_gigabytes"),
+        ({"seeds": 10**9}, "seeds"),
+        ({"host_devices": 10**9}, "host_devices"),
+    ],
+)
+def test_huge_counts_are_refused_by_name(settings, name):
+    with pytest.raises(InputError, match=name):
+        ddjax.sweep(**SMALL, **settings, dry_run=True)
 
 
 @pytest.mark.parametrize("settings", [{"gpus": 2, "gpu_gigabytes": 80}, {"dry_run": True, "gpus": 2}])

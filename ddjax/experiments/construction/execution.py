@@ -27,6 +27,7 @@ from ddjax.text.phrases import format_count
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
 PRECISIONS = ("float32", "tf32", "bfloat16", "float64")
+REDUCED_PRECISIONS = ("tf32", "bfloat16")  # which a CPU lacks
 _COLLECTIVE_TIMEOUTS = (
     "xla_cpu_collective_call_terminate_timeout_seconds",
     "xla_cpu_collective_timeout_seconds",
@@ -147,7 +148,7 @@ def check_backend(settings: Record) -> None:
             "precision 'float64' is not available on TPUs, which only emulate a part of its operations; use "
             "--precision=float32, or compute on the CPU with JAX_PLATFORMS=cpu"
         )
-    if settings.precision not in ("tf32", "bfloat16"):
+    if settings.precision not in REDUCED_PRECISIONS:
         return
     if runs_on_host():
         raise InputError(
