@@ -32,7 +32,7 @@ SWEEPS = {
     "Flax model": f"{IMAGES} {FEW} --include=net.py --models=Normalized --algorithm=fedavg --devices=8,96",
     "CNN": f"{IMAGES} {FEW} --models=cnn --algorithm=fedavg --devices=12 --seeds=2",
     "LeNet": f"{IMAGES} {FEW} --models=lenet --algorithm=distillation --devices=6 --reference_size=200",
-    "five algorithms": "--models=linear --algorithm=local,fedavg,scaffold,dsgd,choco --devices=10",
+    "five algorithms": "--models=linear --algorithm=local,fedavg,scaffold,dsgd,choco --devices=10 --local_steps=2",
     "six device counts": "--models=mlp --algorithm=dsgd --devices=5,10,20,30,40,50",
     "a batch": "--models=linear --algorithm=dsgd --learning_rate=0.01,0.03,0.1,0.3 --seeds=4 --runs_at_once=8",
     "five seeds": f"{IMAGES} --models=linear --algorithm=fedavg --devices=20 --seeds=5",
