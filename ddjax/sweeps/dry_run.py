@@ -66,8 +66,6 @@ def plan_dry_run(command_line: GivenSettings, context: Context) -> pd.DataFrame:
         context.reporter.say("note: this plan is for one worker with the accelerators below")
     context = context.place_shard(path)
     process = Record(host_devices=command_line.values["host_devices"], precision=plan.process_precision(runs))
-    if settings.gpus:
-        process = _leave_out_gpu_settings(process)
     store = course.open_store(runs, path, context)
     with open_local_workers(process, context.reporter) as pool:
         job = pool.job = _MeasuringJob(settings, is_shared=context.shard.total > 1 or bool(settings.scheduler))

@@ -104,7 +104,7 @@ def test_named_gpus_decide_the_width_of_batches_and_whether_a_run_is_spread():
 def test_a_plan_for_gpus_takes_their_settings_but_a_plan_for_a_cpu_does_not(settings):
     settings = SMALL | settings | {"algorithm": "local", "devices": 4, "dry_run": True}
     assert len(ddjax.sweep(**settings, gpus=1, gpu_gigabytes=80)) == 1
-    with pytest.raises(InputError, match="only available on GPUs"):
+    with pytest.raises(InputError, match=r"only (available on|for) GPUs"):
         ddjax.sweep(**settings)
 
 
