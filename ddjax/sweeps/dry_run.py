@@ -177,8 +177,8 @@ def _split_by_shard(programs: Sequence[EstimatedQueue], shards: Mapping[str, int
             for number in {shards[run.name] for run in batch.runs}:
                 names = {run.name for run in batch.runs if shards[run.name] == number}
                 batches.setdefault(number, []).extend(select_runs([batch], names))
-        for number, own in batches.items():
-            shares.setdefault(number, []).append(program.with_batches(own))
+        for number, shard_batches in batches.items():
+            shares.setdefault(number, []).append(program.with_batches(shard_batches))
     return [shares[number] for number in sorted(shares)]
 
 
@@ -287,7 +287,7 @@ def _sum_requirements(programs: Sequence[_Program], accelerators: int, model_meg
     shares = [[*share.values()] for share in by_shard.values()]
     host = max(_estimate_shard_peak(share, accelerators) for share in shares)
     batches = [[sized.memory for sized in itertools.chain(*share)] for share in shares]
-    active = [batch for own in batches for batch in select_largest(own, accelerators)]
+    active = [batch for memories in batches for batch in select_largest(memories, accelerators)]
     checkpoints = 2 * sum(batch.checkpoint for batch in active)  # while one replaces the last
     return {
         "host_bytes": round(host),

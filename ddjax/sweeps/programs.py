@@ -177,18 +177,18 @@ def _begin_batches(
     program: EstimatedQueue, todo: Collection[str], begun: Collection[str], pool: Pool
 ) -> list[RunBatch]:
     """Return the batches of the runs that have not begun; those whose batches have lost runs are divided anew."""
-    whole = []
+    intact_batches = []
     remaining: list[SweepRun] = []
     for batch in program.cells:
         runs = [run for run in batch.runs if run.name in todo and run.name not in begun]
         if len(runs) == len(batch.runs):
-            whole.append(batch)
+            intact_batches.append(batch)
         else:
             remaining += runs
     if not remaining:
-        return whole
+        return intact_batches
     joined = pool.job.divide(remaining, program.estimate, len(todo))
-    return [*whole, *(_add_costs(batch, program.estimate, pool.process_size) for batch in joined)]
+    return [*intact_batches, *(_add_costs(batch, program.estimate, pool.process_size) for batch in joined)]
 
 
 def filter_programs(programs: Sequence[EstimatedQueue], names: Collection[str]) -> list[EstimatedQueue]:

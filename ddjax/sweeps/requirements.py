@@ -93,9 +93,9 @@ def estimate_host_peak(programs: Sequence[Sequence[Memory]], accelerators: int, 
     active = select_largest((batch for batches in programs for batch in batches), accelerators)
     copies = [batch.compiling for batches in programs for batch in batches[:accelerators]]
     copies.sort(reverse=True)
-    kept = copies[: accelerators * count_cached_programs(accelerators) + 2 * compilers]
+    cached_programs = copies[: accelerators * count_cached_programs(accelerators) + 2 * compilers]
     compiled_beside = copies[1 : accelerators + compilers]
-    code = _PROGRAM * sum(kept) + _COMPILATION * sum(compiled_beside)
+    code = _PROGRAM * sum(cached_programs) + _COMPILATION * sum(compiled_beside)
     return max(batch.process for batch in active) + sum(batch.host for batch in active) + code
 
 
