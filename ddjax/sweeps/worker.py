@@ -33,15 +33,14 @@ from ddjax.simulation import Simulation, memory
 from ddjax.storage import records
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Layout
-from ddjax.sweeps.batches import RunBatch
+from ddjax.sweeps.batches import RunBatch, select_runs
 from ddjax.sweeps.cells import Outcome, RunUpdate
 from ddjax.sweeps.lookahead import Lookahead
 from ddjax.sweeps.plan import SweepRun
-from ddjax.sweeps.program_cache import ProgramCache
+from ddjax.sweeps.program_cache import ProgramCache, count_cached_programs
 from ddjax.sweeps.training_job import TrainingJob
 
-_CACHED_PROGRAMS = 32  # per process
-_FEWEST_CACHED_PROGRAMS = 8  # per accelerator
+CACHED_SHARE = 1 / 8  # of the free memory, in which a process keeps the data of earlier runs
 
 
 class Job(Protocol):
@@ -152,13 +151,13 @@ def start_worker(settings: Record, own_process: bool = True) -> int:
     _is_own_process = own_process
     execution.configure_jax(settings, own_process=own_process, shares_run=False)
     devices = jax.local_devices()
-    capacity = max(_FEWEST_CACHED_PROGRAMS, _CACHED_PROGRAMS // len(devices))
+    capacity = count_cached_programs(len(devices))
     _accelerators[:] = _idle[:] = [_Accelerator(device, ProgramCache(capacity)) for device in devices]
     return len(_accelerators)
 
 
 def forget_sweep() -> None:
-    """Drop the data and the programs of earlier runs; the next runs may keep data in an eighth of the free memory."""
+    """Drop the data and the programs of earlier runs; the next runs may keep data in a share of the free memory."""
     global _memo, _lookahead
     with host.shrink_arenas(_is_own_process):
         _lookahead.close()
@@ -166,7 +165,7 @@ def forget_sweep() -> None:
             accelerator.forget()
         _memo.clear()
     free = min(memory.available_run_memory(), host.available_host_memory())
-    _memo = Memo(free / 8)
+    _memo = Memo(CACHED_SHARE * free)
     _lookahead = Lookahead(count_compiler_threads(), free / 16)
     for accelerator in _accelerators:
         accelerator.free_at_start = free_accelerator_memory(accelerator.device) or 0
@@ -440,19 +439,32 @@ def run_batch_on_worker(
 
     Meanwhile, idle cores compile the programs of the `upcoming` batches for the same accelerators.
 
-    If memory runs out, the batch gets a second attempt without what the sweep has kept of earlier runs. A run that was
-    spread only for speed gets a last attempt on one accelerator, where it needs neither copies of shared data nor
-    collective operations.
+    If memory runs out, the runs concerned get a second attempt without what the sweep has kept of earlier runs. A run
+    that was spread only for speed gets a last attempt on one accelerator, where it needs neither copies of shared data
+    nor collective operations. Each attempt continues from the last checkpoint.
     """
     outcomes = _run_batch(batch, upcoming, report, job, keeps_caches=True)
-    if any(outcome.lacks_memory for outcome in outcomes):
-        outcomes = _run_batch(batch, (), report, job, keeps_caches=False)
+    if positions := [position for position, outcome in enumerate(outcomes) if outcome.lacks_memory]:
+        for position, outcome in zip(positions, _repeat_runs(batch, positions, report, job), strict=True):
+            outcomes[position] = outcome
     first = outcomes[0]
     if batch.accelerators > 1 and not batch.is_spread and (first.lacks_memory or first.has_runtime_error):
         note = f"run {batch.label} failed on {batch.accelerators} accelerators, and is repeated on one: {first.reason}"
         report(batch.name, RunUpdate(0, note=note))
-        outcomes = _run_batch(batch._replace(accelerators=1), (), report, job, keeps_caches=False)
+        outcomes = _repeat_runs(batch._replace(accelerators=1), range(len(batch.runs)), report, job)
     return outcomes
+
+
+def _repeat_runs(
+    batch: RunBatch, positions: Sequence[int], report: Callable[[str, RunUpdate], None], job: Job
+) -> list[Outcome]:
+    """Execute the runs at these positions of a batch again; the sweep gets their reports as those of that batch."""
+
+    def report_for_batch(name: str, update: RunUpdate) -> None:
+        report(batch.name, update._replace(position=positions[update.position]))
+
+    (part,) = select_runs([batch], {batch.runs[position].name for position in positions})
+    return _run_batch(part._replace(repeats=batch.key), (), report_for_batch, job, keeps_caches=False)
 
 
 def _run_batch(
