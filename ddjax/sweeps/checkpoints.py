@@ -276,14 +276,16 @@ def _fit_link_counts(arrays: Mapping[str, np.ndarray], messages: Traffic) -> dic
 def _identify_inputs(experiment: Experiment) -> dict[str, Any]:
     facts = experiment.facts
     frozen = {key: facts.get(key, {}) for key in ("frozen", "frozen_values")}
-    return {"digest": facts["digest"], "files": sorted(facts["files"].values()), **frozen}
+    digests = {key: facts[key] for key in ("digest", "holdings")}
+    return {**digests, "files": sorted(facts["files"].values()), **frozen}
 
 
 def _has_inputs(experiment: Experiment, saved: Mapping[str, Any]) -> bool:
     """Return whether an experiment has the inputs that `_identify_inputs` has described."""
     facts = ignore_rounding(experiment.facts, saved)
     has_files = {*facts["files"].values()} <= {*saved["files"]}
-    return has_files and all(facts[key] == saved.get(key) for key in ("digest", "frozen"))
+    has_holdings = saved.get("holdings") in (None, facts["holdings"])
+    return has_files and has_holdings and all(facts[key] == saved.get(key) for key in ("digest", "frozen"))
 
 
 class CheckpointFolder(NamedTuple):

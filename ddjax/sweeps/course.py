@@ -31,8 +31,8 @@ from ddjax.settings.presets import pin_presets
 from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
 from ddjax.settings.usage import IGNORED_NO_REFERENCE, required_datasets
-from ddjax.storage.migration.corrections import describe_errors
-from ddjax.storage.migration.inputs import is_read_differently
+from ddjax.storage.migration.corrections import describe_errors, explain_other_division
+from ddjax.storage.migration.inputs import is_divided_differently_now, is_read_differently
 from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.migration.presets import restore_presets
 from ddjax.storage.migration.sweeps import is_planned_by, keeps_earlier_defaults
@@ -498,6 +498,8 @@ def check_stored_work(store: Store, pool: Pool, context: Context, has_work: bool
         store.check_code(pool.trace, context.callback_code if has_work else ())
     with waiting_for("comparing the data with those of the stored runs"):
         _check_stored_data(store, pool, context.mirror.locate(store.path))
+        if has_work:
+            _check_stored_holdings(store, pool, context.mirror.locate(store.path))
 
 
 def _open_pool(
@@ -559,3 +561,16 @@ def _check_stored_data(store: Store, pool: Pool, place: str) -> None:
     for run in by_data.values():
         digest = configs[run.name]["data"]["digest"]
         pool.call(check_stored_data, run.settings, digest, f"since runs of {place!r} were executed")
+
+
+def _check_stored_holdings(store: Store, pool: Pool, place: str) -> None:
+    """Divide each dataset again for one stored run, and refuse to continue if its devices get other examples."""
+    begun = dict(store.read_configs())
+    plan = read_plan(store.path).content
+    if predates_corrections(plan) and store.inventory.list_checkpoints():  # which have no digest of their holdings
+        begun = {name: {**plan, "flags": values, "data": {}} for name, values in plan["cells"].items()} | begun
+    runs = sorted((run for run in store.cells if run.name in begun), key=lambda run: -run.settings.devices)
+    by_division = {(*required_datasets(run.settings), run.settings.partition): run for run in runs}
+    for run in by_division.values():
+        if pool.call(is_divided_differently_now, begun[run.name], run.settings):
+            raise InputError(f"cannot continue {place!r}: {explain_other_division(begun[run.name])}")

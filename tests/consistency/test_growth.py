@@ -57,7 +57,7 @@ def list_cases():
     cases = [
         *name_entries("topology", TOPOLOGIES),
         *name_entries("partition", PARTITIONS),
-        *name_entries("mixing", MIXERS),
+        *(f"{case} topology=torus" for case in name_entries("mixing", MIXERS)),
         *name_entries("compressor", COMPRESSORS),
         *(f"algorithm={name} shares=skewed" for name in distinct_algorithms()),
         *(f"{condition} shares=skewed" for condition in skewed),
@@ -114,7 +114,7 @@ ALWAYS = (
     "topology=fresh_random_regular:4",
     "topology=fresh_erdos_renyi:{degree}",
     "clock=phones topology=complete",
-    "mixing=adaptive",
+    "mixing=adaptive topology=torus",
     "local_epochs=1 shares=skewed",
     "algorithm=kt_pfl",
 )

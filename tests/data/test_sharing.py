@@ -4,6 +4,7 @@ import json
 
 import numpy as np
 import pytest
+from testlib.released_files import remove_checksums
 
 import ddjax
 from ddjax.backend.offsets import list_rows
@@ -73,3 +74,29 @@ def test_client_privacy_refuses_an_owner_on_several_devices(owners, partition):
     options = {"partition": partition, "reference_source": "none", "standardize": "none", "privacy": "client"}
     with pytest.raises(ddjax.InputError, match=f"{owners} of the {owners} owners .* at most {owners} devices"):
         prepare_problem(dataset, RING, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("sketched")
+@pytest.mark.parametrize("release", ["this one", "0.14"])
+def test_work_does_not_continue_with_other_holdings(tmp_path, monkeypatch, release):
+    """A release without the digest divided these data differently, because they repeat inputs of the test set."""
+    dataset = X[:402], Y[:402], *TEST
+    settings = {"algorithm": "fedavg", "models": "linear", "devices": 4, "host_devices": 1, "verbose": False}
+    np.savez(tmp_path / "data.npz", **dict(zip(("x_train", "y_train", "x_test", "y_test"), dataset, strict=True)))
+    settings |= {"dataset": str(tmp_path / "data.npz"), "eval_every": 2}
+    ddjax.train(**settings, rounds=2, checkpoint_every=2, output_dir=tmp_path / "run")
+    ddjax.sweep(**settings, rounds=2, output_dir=tmp_path / "sweep")
+    if release == "0.14":
+        remove_checksums(tmp_path)
+        for path in tmp_path.rglob("config.json"):
+            config = json.loads(path.read_text("utf-8")) | {"revision": 14}
+            del config["data"]["holdings"]
+            path.write_text(json.dumps(config), "utf-8")
+    else:  # the devices keep their sizes and their label skew
+        index_partition = ddjax.data.problem.index_partition
+        monkeypatch.setattr(ddjax.data.problem, "index_partition", lambda parts: index_partition(parts[::-1]))
+    with pytest.raises(ddjax.InputError, match="cannot resume: its devices would get other examples"):
+        ddjax.train(**settings, rounds=4, resume=True, output_dir=tmp_path / "run")
+    with pytest.raises(ddjax.InputError, match=r"cannot continue .* its devices would get other examples"):
+        ddjax.sweep(**settings, rounds=2, seeds=2, output_dir=tmp_path / "sweep")

@@ -8,7 +8,7 @@ from ddjax.backend.host import available_host_memory
 from ddjax.backend.limits import check_count
 from ddjax.data.registry import PARTITIONS, PartitionEntry
 
-DRAW_BYTES = 60  # that a draw takes while the examples are divided
+_DRAW_BYTES = 50  # that a draw takes while the examples are divided
 _MOST_DRAWS = 2**31 - 1  # rows are numbered in int32
 
 
@@ -48,7 +48,7 @@ def suggest_overlap(is_by_label: bool) -> str:
 
 def check_draws(devices: int, examples_per_device: int) -> None:
     """Raise `InputError` if the draws of all devices cannot fit into the host's memory."""
-    most = min(_MOST_DRAWS, available_host_memory() // DRAW_BYTES)
+    most = min(_MOST_DRAWS, available_host_memory() // _DRAW_BYTES)
     remedy = "they would not fit into memory, so lower --examples_per_device or --devices"
     check_count(devices * examples_per_device, most, "draws of examples", remedy)
 
