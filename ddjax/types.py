@@ -14,6 +14,11 @@ def working_dtype() -> np.dtype:
     return np.dtype(jax.dtypes.canonicalize_dtype(float))
 
 
+@jax.tree_util.register_static
+class Capacity(int):
+    """A number of examples that determines the shapes of arrays, and so is no leaf of a pytree."""
+
+
 class Protection(NamedTuple):
     """Parameters of DP-SGD on each device (see `learning.calibrate_dp_noise`).
 
@@ -22,12 +27,14 @@ class Protection(NamedTuple):
       noise_multiplier: `[N]` standard deviation of the noise, relative to the clipping norm.
       clipping_norm: `[N]` norm to which the gradient of each example is clipped.
       epsilon: `[N]` total privacy loss `ε` of all steps of the run. It is only reported, and does not affect training.
+      capacity: most examples that a step can use; a larger sample counts as empty. With `None`, all examples fit.
     """
 
     rate: jax.Array
     noise_multiplier: jax.Array
     clipping_norm: jax.Array
     epsilon: jax.Array
+    capacity: Capacity | None = None
 
 
 class Problem(NamedTuple):
@@ -420,7 +427,8 @@ class Algorithm(NamedTuple):
           number before the round.
         - ddjax itself sets `average` (the averaged model), `population` (the devices' learners), `scored` (a mask of
           the devices to evaluate), `device_sample` (how to draw some of them) and `disagreement_sample` (a number of
-          reference examples), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`).
+          reference examples), and uses them for evaluation (see `simulation.metrics` and `simulation.personal`). It
+          sets `has_client_privacy` if a server adds noise, so that only values with noise can end the run.
       mixers: the mixers that a run has given to the algorithm, by what they mix, such as `parameters`.
       list_messages: `(problem) →` a record of each message, if the algorithm is a rule, a method or a protocol.
       rule: what the trace of a consensus rule shows; `None` for other algorithms.

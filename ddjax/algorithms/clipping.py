@@ -8,6 +8,7 @@ import optax
 
 from ddjax.algorithms.variants import Update, Uploads
 from ddjax.backend.derivatives import call_with_safe_roots
+from ddjax.backend.keys import convert_to_threefry
 from ddjax.errors import InputError, check_number
 from ddjax.stacked import (
     add,
@@ -15,6 +16,7 @@ from ddjax.stacked import (
     has_changing_statistics,
     norms,
     scale,
+    select_devices,
     subtract,
     weighted_sum,
     without_statistics,
@@ -27,8 +29,9 @@ def clipped_average(clipping_norm: float, noise_multiplier: float | None = None)
 
     Updates are clipped to the norm `S`, given by `clipping_norm`. With a noise multiplier `z`, this is DP-FedAvg
     (McMahan et al., ICLR 2018): the server adds Gaussian noise with standard deviation `z S` to the sum of the clipped
-    updates. It then divides by the number of drawn clients, including those that do not answer.
-    `learning.accountant.calibrate_client_noise` finds `z`. A robust aggregation rule gets the clipped updates.
+    updates. It then divides by the number of drawn clients, including those that do not answer; an update that is not
+    finite counts as zero. `learning.accountant.calibrate_client_noise` finds `z`. A robust aggregation rule gets the
+    clipped updates.
 
     Raises:
       InputError: a number is out of bounds. The hook raises this error if there is noise and the model has running
@@ -60,11 +63,13 @@ class ClippedAverage:
 
     def __call__(self, uploads: Uploads, key: jax.Array) -> Update:
         """Average the clipped updates, with noise if there is a noise multiplier."""
-        factors = self._factors(uploads.updates)
+        updates = uploads.updates
         if self.noise_multiplier is None:
-            return Update(weighted_sum(uploads.weights * factors, uploads.updates))
+            return Update(weighted_sum(uploads.weights * self._factors(updates), updates))
         if has_changing_statistics(uploads.parameters):
             raise InputError("client_epsilon does not cover running statistics; use GroupNorm in place of BatchNorm")
-        total = weighted_sum(factors, uploads.updates)
-        noise = scale(self.noise_multiplier * self.norm, optax.tree.random_like(key, total))
+        updates = select_devices(jnp.isfinite(norms(updates)), updates, optax.tree.zeros_like(updates))
+        factors = self._factors(updates)
+        total = weighted_sum(factors, updates)
+        noise = scale(self.noise_multiplier * self.norm, optax.tree.random_like(convert_to_threefry(key), total))
         return Update(scale(1 / len(factors), add(total, noise)))

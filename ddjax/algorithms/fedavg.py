@@ -205,6 +205,8 @@ def build_fedavg(
     rounds = _Rounds(population, group, variant, options)
     predict = make_server_predict(rounds.group, population.size)
     extras: dict[str, Any] = {"shared": ("params", "lost", "optimizer", "server")}
+    if rounds.is_private:
+        extras["has_client_privacy"] = True
     if variant.personalize:
 
         def predict_personalized(state: Any, x: jax.Array) -> jax.Array:
@@ -273,8 +275,8 @@ class _Rounds:
         if variant.is_frozen:
             self.group = group._replace(learner=with_frozen_parameters(group.learner, self._without_frozen))
         self._attack, self._rule = split_receiver(population.heard)
-        self._is_private = options.clipping is not None and options.clipping.noise_multiplier is not None
-        if self._is_private and (self._rule or variant.report or variant.finish is not Variant().finish):
+        self.is_private = options.clipping is not None and options.clipping.noise_multiplier is not None
+        if self.is_private and (self._rule or variant.report or variant.finish is not Variant().finish):
             raise InputError(
                 "the guarantee of client_epsilon does not cover a robust rule, or the hooks finish and report"
             )
@@ -289,7 +291,7 @@ class _Rounds:
         params, size = self.group.learner.init(key).params, self.population.size
         residuals = init_residuals(self.options.compressor, self._without_frozen(params), size)
         optimizer = self._restart_server(params).optimizer if self.options.server_optimizer else ()
-        visible = hide_examples(problem) if self._is_private else problem
+        visible = hide_examples(problem) if self.is_private else problem
         additional = Hooks(self.variant).init(key, params, visible, size)
         return State(jnp.zeros((), jnp.int32), params, residuals, optimizer, *additional)
 
@@ -332,12 +334,15 @@ class _Rounds:
         clients = Clients(devices.params, memory, counts[ids], counts.mean(), shares)
         clients.ids = jnp.arange(self.population.size)[ids]
         clients.shared = hooks.call("share", state.params, state.server)
-        visible = hide_examples(problem) if self._is_private else problem
+        visible = hide_examples(problem) if self.is_private else problem
         clients.compute_losses = lambda params: compute_private_losses(self.group, params, visible, ids)
         options = hooks.local(clients)
         if "start" in options:
             devices = jax.vmap(learner.restart)(options.pop("start"))
         devices, phase = train(self.group, keys.train, state.round, devices, problem, ids, **options)
+        if self.is_private:  # a loss that is not finite would end the run
+            losses = jnp.nan_to_num(jnp.stack([phase.loss, phase.distillation_loss]), posinf=0, neginf=0)
+            phase = phase._replace(loss=losses[0], distillation_loss=losses[1])
         sent, memory, reports = hooks.finish(clients, devices.params, phase.steps, phase.carried)
         if reached is not None:
             memory = select_devices(reached[ids], memory, clients.memory)
@@ -355,7 +360,7 @@ class _Rounds:
         starts = replicate_tree(model, self._num_clients)
         sent, residuals = link.up(keys.mix, starts, self._without_frozen(answers.sent), state.lost, ids, reached)
         individual = hear_updates(self._attack, keys.mix, state.round, sent, reached, ids, starts=starts)
-        if clipping and not self._is_private and (self._rule or self.variant.aggregate):
+        if clipping and not self.is_private and (self._rule or self.variant.aggregate):
             individual = clipping.clip(individual, model)
             clipping = None
         rule = self._rule and partial(self._rule, keys.mix, state.round, reached=reached, senders=ids)

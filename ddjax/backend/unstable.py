@@ -65,7 +65,7 @@ eval_jaxpr = Interface("jax.core:eval_jaxpr", "rewriting a model's program")
 eval_context = Interface("jax.core:eval_context", "make_run_function")
 jaxpr_as_fun = Interface("jax.extend.core:jaxpr_as_fun", "counting messages without training")
 dce_jaxpr = Interface("jax.interpreters.partial_eval:dce_jaxpr", "a Linen model")
-get_opaque_trace_state = Interface("jax.extend.core:get_opaque_trace_state", "ddjax.method")
+get_opaque_trace_state = Interface("jax.extend.core:get_opaque_trace_state", "ddjax.method or DP-SGD")
 get_topology_desc = Interface("jax.experimental.topologies:get_topology_desc", "--target")
 
 _PROCESSES = "a run in several processes"

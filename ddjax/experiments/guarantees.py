@@ -1,5 +1,6 @@
 """The differential privacy guarantee of a run, as its records state it."""
 
+import decimal
 from typing import Any
 
 import numpy as np
@@ -36,8 +37,8 @@ def describe_privacy(experiment: Experiment) -> dict[str, Any]:
         "epsilon": settings.epsilon,
         "delta": settings.delta,
         "neighbours": "datasets of a device that have the same size and differ in one example, which is null in one",
-        "epsilon_replaced": float(f"{replaced:.3g}"),
-        "epsilon_person": {str(size): float(f"{epsilon:.3g}") for size, epsilon in groups.items()},
+        "epsilon_replaced": _round_up(replaced),
+        "epsilon_person": {str(size): _round_up(epsilon) for size, epsilon in groups.items()},
         "steps": steps,
         "sampling": "each example independently",
         "sampling_rate": _rounded_range(rates),
@@ -67,6 +68,10 @@ def describe_client_privacy(experiment: Experiment) -> dict[str, Any]:
         "covered": ["the server's models", "the folder models", CONFIG],
         "not_covered": ["what the server itself sees", "who is drawn", *_UNPROTECTED],
     }
+
+
+def _round_up(bound: float) -> float:
+    return float(decimal.Context(3, decimal.ROUND_CEILING).create_decimal(bound))
 
 
 def _rounded_range(values: np.ndarray) -> list[float]:

@@ -1,6 +1,7 @@
 """Privacy accounting: the noise multiplier with which DP-SGD gives each device an `(ε, δ)` guarantee."""
 
 import functools
+import itertools
 import math
 from typing import Any
 
@@ -11,13 +12,16 @@ from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError, check_number
 from ddjax.learning.population import Population
 from ddjax.text.phrases import install_hint
-from ddjax.types import Problem, Protection, working_dtype
+from ddjax.types import Capacity, Problem, Protection, working_dtype
 
 # Uniform float32 numbers are multiples of this number; so are the sampling rates, which are therefore exact.
 _RATE_RESOLUTION = 2.0**-23
 # With more distinct sampling rates than this, the noise multiplier is interpolated and then verified for each rate.
 _NODES = 6
 _GROUP_SIZES = 2, 5, 10  # sizes for group privacy: numbers of examples that one person has on a device
+# Below this δ, the truncated tails and the rounding of a privacy loss distribution can favour Rényi's bound.
+_TINY_DELTA = 1e-10
+_MOST_NOISE = 1e9
 
 
 def calibrate_dp_noise(
@@ -42,6 +46,9 @@ def calibrate_dp_noise(
 
     By post-processing, the guarantee extends to anything computed from the noisy gradients, public examples and other
     devices' messages. The gradient of the distillation loss therefore needs no noise.
+
+    `ddjax.Simulation` gives each call of the training its own noise. If you call `Population.train` on the result
+    yourself, the noise follows from your key, which must then be secret and new in each call.
 
     Args:
       problem: the problem.
@@ -84,7 +91,10 @@ def calibrate_dp_noise(
     steps = max(1, rounds * population.local_steps)
     noise, spent = np.array(_find_noise_multipliers(tuple(distinct.tolist()), steps, epsilon, delta))[:, rate_indices]
     arrays = (rates, noise, np.full(len(counts), clipping_norm), spent)
-    return problem._replace(protection=Protection(*(jnp.asarray(array, working_dtype()) for array in arrays)))
+    protection = Protection(*(jnp.asarray(array, working_dtype()) for array in arrays))  # type: ignore[arg-type]
+    if batch := population.batch_size:  # at most 0.4 % of the samples exceed three standard deviations
+        protection = protection._replace(capacity=Capacity(batch + math.ceil(3 * math.sqrt(batch))))
+    return problem._replace(protection=protection)
 
 
 def check_no_dp_sgd(population: Population, name: str, reason: str) -> None:
@@ -107,8 +117,7 @@ def check_no_dp_sgd(population: Population, name: str, reason: str) -> None:
 def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[float, dict[int, float]]:
     """Compute the `ε` that the calibrated DP-SGD noise gives under replace-one adjacency, and for group privacy.
 
-    Each `ε` is a tight bound over the whole run. It is computed for the device with the largest sampling rate, that is,
-    with the fewest examples.
+    Each `ε` holds for the whole run, and on every device. It is tight unless `δ` is below 1e-10.
 
     Args:
       protection: parameters of DP-SGD, from `calibrate_dp_noise`.
@@ -120,34 +129,66 @@ def other_epsilons(protection: Protection, steps: int, delta: float) -> tuple[fl
       privacy. Group privacy protects `k` examples of a device together, such as those of one person, under zero-out
       adjacency.
     """
-    rates, noise, spent = map(to_host, (protection.rate, protection.noise_multiplier, protection.epsilon))
-    device = rates.argmax()
-    return _other_epsilons(float(rates[device]), float(noise[device]), steps, float(spent[device]), delta)
+    arrays = [to_host(array) for array in (protection.rate, protection.noise_multiplier, protection.epsilon)]
+    devices = np.unique(np.stack(arrays, 1), axis=0).tolist()
+    replaced, *groups = np.max([_other_epsilons(*device, steps, delta) for device in devices], 0).tolist()
+    return replaced, dict(zip(_GROUP_SIZES, groups, strict=True))
 
 
-@functools.lru_cache
-def _other_epsilons(
-    rate: float, noise: float, steps: int, epsilon: float, delta: float
-) -> tuple[float, dict[int, float]]:
+@functools.lru_cache(4096)
+def _other_epsilons(rate: float, noise: float, epsilon: float, steps: int, delta: float) -> list[float]:
+    """Return one device's `ε` for a replaced example, followed by that for each size of a group."""
+    from scipy import special, stats
+
+    if delta < _TINY_DELTA:  # as if a replaced example were always drawn, and the examples of a group together
+        mechanisms = [(1, noise / 2), *((1 - (1 - rate) ** size, noise / size) for size in _GROUP_SIZES)]
+        return [_compute_renyi_epsilon(_make_event(*mechanism, steps), delta) for mechanism in mechanisms]
+    outputs = np.linspace(-1 - 10 * noise, max(_GROUP_SIZES) + 10 * noise, 2001)
+
+    def log_density(size: int, direction: int = 1) -> np.ndarray:
+        """Each of `size` examples is drawn independently, and moves the output by the clipping norm."""
+        drawn = np.arange(size + 1)[:, None]
+        terms = stats.binom.logpmf(drawn, size, rate) - ((outputs - direction * drawn) / noise) ** 2 / 2
+        return special.log_softmax(special.logsumexp(terms, 0))
+
+    interval = _discretization_interval(epsilon, steps)
+    epsilons = [_compose_losses(log_density(1), log_density(1, -1), interval, steps, delta)]
+    for size in _GROUP_SIZES:
+        orders = itertools.permutations([log_density(size), log_density(0)])
+        epsilons.append(max(_compose_losses(p, q, size * interval, steps, delta) for p, q in orders))
+    return epsilons
+
+
+def _compose_losses(log_p: np.ndarray, log_q: np.ndarray, interval: float, steps: int, delta: float) -> float:
+    """Return the `ε` of `steps` steps whose outputs have the distribution `p`, instead of `q`, on a fine grid.
+
+    The mass of each privacy loss is divided between two multiples of `interval` in the way that keeps both
+    distributions normalized, which can only raise `ε` (Doroshenko et al., PETS 2022). `dp-accounting` does the same for
+    mixtures of Gaussians, but takes about a second for each device.
+    """
+    from dp_accounting.pld.pld_pmf import DensePLDPmf
+
+    is_possible = log_p > math.log(1e-30)
+    masses = np.exp(log_p[is_possible])
+    places, excess = np.divmod((log_p - log_q)[is_possible], interval)
+    upper = masses * np.expm1(-excess) / math.expm1(-interval)
+    bins = (places - places.min()).astype(int)
+    probabilities = np.bincount(np.r_[bins, bins + 1], np.r_[masses - upper, upper])
+    losses = DensePLDPmf(interval, int(places.min()), probabilities, infinity_mass=0, pessimistic_estimate=True)
+    return losses.self_compose(steps).get_epsilon_for_delta(delta)
+
+
+def _make_event(rate: float, noise: float, steps: int) -> Any:
     import dp_accounting
 
-    relations = dp_accounting.NeighboringRelation
-    interval = _discretization_interval(epsilon, steps)
-
-    def spent_epsilon(event: dp_accounting.DpEvent, relation: dp_accounting.NeighboringRelation, width: float) -> float:
-        accountant = dp_accounting.pld.PLDAccountant(relation, width)
-        return accountant.compose(dp_accounting.SelfComposedDpEvent(event, steps)).get_epsilon(delta)
-
-    def group(size: int) -> dp_accounting.DpEvent:
-        if rate == 1:
-            return dp_accounting.GaussianDpEvent(noise / size)
-        drawn = range(size + 1)  # each example is drawn independently, and adds at most the clipping norm
-        probabilities = [math.comb(size, count) * rate**count * (1 - rate) ** (size - count) for count in drawn]
-        return dp_accounting.dp_event.MixtureOfGaussiansDpEvent(noise, [float(count) for count in drawn], probabilities)
-
     step = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(noise))
-    groups = {size: spent_epsilon(group(size), relations.REPLACE_SPECIAL, size * interval) for size in _GROUP_SIZES}
-    return spent_epsilon(step, relations.REPLACE_ONE, interval), groups
+    return dp_accounting.SelfComposedDpEvent(step, steps)
+
+
+def _compute_renyi_epsilon(event: Any, delta: float) -> float:
+    from dp_accounting.rdp import RdpAccountant
+
+    return RdpAccountant([*range(2, 65), 96, 128, 256, 512, 1024]).compose(event).get_epsilon(delta)
 
 
 def _discretization_interval(epsilon: float, steps: int) -> float:
@@ -170,16 +211,15 @@ def _find_noise_multipliers(
         import dp_accounting  # an optional extra
     except ImportError:
         raise InputError(f"epsilon needs dp-accounting, which is not installed; {install_hint('privacy')}") from None
-
-    def accountant() -> dp_accounting.pld.PLDAccountant:
-        return dp_accounting.pld.PLDAccountant(value_discretization_interval=_discretization_interval(epsilon, steps))
-
-    def event(rate: float, noise: float) -> dp_accounting.DpEvent:
-        step = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(noise))
-        return dp_accounting.SelfComposedDpEvent(step, steps)
+    from scipy.optimize import brentq
 
     def spent_epsilon(rate: float, noise: float) -> float:
-        return accountant().compose(event(rate, noise)).get_epsilon(delta)
+        event = _make_event(rate, noise, steps)
+        interval = _discretization_interval(epsilon, steps)
+        spent = (
+            dp_accounting.pld.PLDAccountant(value_discretization_interval=interval).compose(event).get_epsilon(delta)
+        )
+        return min(spent, _compute_renyi_epsilon(event, delta)) if delta < _TINY_DELTA else spent
 
     def solve(rate: float) -> float:
         # The central limit theorem for Gaussian differential privacy (Bu et al. 2020) gives a first guess.
@@ -187,11 +227,12 @@ def _find_noise_multipliers(
         low = high = math.log1p((math.sqrt(tail**2 + 2 * epsilon) - tail) ** 2 / (rate**2 * steps)) ** -0.5
         while spent_epsilon(rate, high) > epsilon:
             high *= 1.3
+            if high > _MOST_NOISE:
+                raise InputError(f"the accountant cannot certify epsilon {epsilon:g}; raise epsilon or delta")
         while spent_epsilon(rate, low) <= epsilon:
             low /= 1.3
-        interval = dp_accounting.ExplicitBracketInterval(low, high)
-        make = functools.partial(event, rate)
-        return dp_accounting.calibrate_dp_mechanism(accountant, make, epsilon, delta, interval, tol=low / 1000)
+        root = brentq(lambda noise: spent_epsilon(rate, noise) - epsilon, low, high, xtol=low / 10_000)
+        return root * 1.0002  # beyond the tolerance, on the safe side
 
     logs = np.log(rates)
     if len(rates) <= _NODES:

@@ -1,6 +1,5 @@
 """DP-SGD (Abadi et al., CCS 2016): Poisson sampling, per-example gradient clipping, and Gaussian noise."""
 
-import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -8,6 +7,8 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from ddjax.backend.sharding import replicate_stacked
+from ddjax.backend.unstable import get_opaque_trace_state
 from ddjax.learning.freezing import has_frozen_parameters
 from ddjax.learning.micro_batches import sum_micro_batches
 from ddjax.learning.sealing import refuse
@@ -23,24 +24,24 @@ class Sample:
 
     Args:
       key: key of the noise.
-      part: function `(start []) → (x [S, …], y [S, …], weight [S])` that returns a fixed number `S` of the drawn
-        examples, beginning at position `start`. If fewer remain, the slice is padded with rows of weight 0.
-      drawn: `[]` number of examples drawn.
-      size: `[]` expected number of examples, by which the sum of the gradients is divided. Dividing by `drawn` would
-        leak information.
+      examples: `(x [S, …], y [S, …], weight [S])`, the drawn examples, padded with rows of weight 0.
+      size: `[]` expected number of examples, by which the sum of the gradients is divided. Dividing by the number
+        of drawn examples would leak information.
       protection: parameters of DP-SGD on the device; the arrays have the shape `[]`.
     """
 
-    def __init__(self, key: jax.Array, part: Callable, drawn: jax.Array, size: jax.Array, protection: Protection):
+    def __init__(self, key: jax.Array, examples: tuple, size: jax.Array, protection: Protection):
         self._key = key
-        self._part = part
-        self._drawn = drawn
+        self._examples = examples
         self._size = size
         self._protection = protection
         self._is_used = False
+        self._trace = get_opaque_trace_state()
 
     def differentiate(self, loss: Callable, model: Clipped, params: PyTree, micro_batch: int) -> tuple[Any, PyTree]:
         """Compute the mean loss, and the DP-SGD gradient: the mean of the clipped gradients, plus noise.
+
+        An example whose gradient is not finite counts as zero, also in the loss.
 
         Args:
           loss: `(outputs [B, K], y [B, …]) → [B]`.
@@ -49,28 +50,30 @@ class Sample:
           micro_batch: number of examples in one pass; 0 for all.
 
         Raises:
-          InputError: the sample has already given a gradient.
+          InputError: the sample has already given a gradient, or the caller transforms this function.
         """
-        if self._is_used:
-            refuse("a minibatch gives only one gradient, because a second one would have the same noise")
+        if self._is_used or get_opaque_trace_state() != self._trace:
+            refuse("a minibatch gives one gradient, outside JAX's transformations, or else the noise would repeat")
         self._is_used = True
         add_up = _make_clipped_gradient_sum(loss, model, self._protection.clipping_norm)
-
-        def add(carry: tuple[jax.Array, PyTree]) -> tuple[jax.Array, PyTree]:
-            start, total = carry
-            x, y, weight = self._part(start)
-            (loss, _), gradient = sum_micro_batches(add_up, micro_batch, params, x, y, weight)
-            return start + len(weight), jax.tree.map(jnp.add, total, (loss, gradient))
-
-        zeros = jnp.zeros(()), jax.tree.map(jnp.zeros_like, params)
-        _, (total_loss, total) = jax.lax.while_loop(lambda carry: carry[0] < self._drawn, add, (jnp.int32(0), zeros))
+        (total_loss, _), total = sum_micro_batches(add_up, micro_batch, params, *self._examples)
         leaves, structure = jax.tree.flatten(total)
         noise_std = self._protection.noise_multiplier * self._protection.clipping_norm
         noisy = [
             (leaf + noise_std * jax.random.normal(leaf_key, leaf.shape, leaf.dtype)) / self._size
             for leaf, leaf_key in zip(leaves, jax.random.split(self._key, len(leaves)), strict=True)
         ]
-        return total_loss / self._size, jax.tree.unflatten(structure, noisy)
+        return _forbid_derivatives((total_loss / self._size, jax.tree.unflatten(structure, noisy)))
+
+
+@jax.custom_jvp
+def _forbid_derivatives(values: PyTree) -> PyTree:
+    return values
+
+
+_forbid_derivatives.defjvp(
+    lambda values, tangents: refuse("the derivative of a step has no noise; take the difference of two steps instead")
+)
 
 
 class Clipped(NamedTuple):
@@ -85,35 +88,52 @@ class Clipped(NamedTuple):
     module: nnx.Module | None
 
 
-def make_poisson_sampler(
-    key: jax.Array,
-    x: Any,
-    y: Any,
-    indices: jax.Array,
-    size: jax.Array,
-    batch_size: int,
-    protection: Protection,
-) -> Callable[[jax.Array], Sample]:
-    """Make the function that maps a step index to the step's Poisson sample, for ONE device and round.
+class NoiseStream(NamedTuple):
+    """The `device` of a row in a stack, the number of the `copy` among that device's rows, and their `count`."""
 
-    `x` and `y` hold the private examples of all devices, and `protection` contains this device's parameters of DP-SGD.
-    The other arguments are as in `draws.make_minibatch_sampler`.
+    device: jax.Array
+    copy: jax.Array
+    count: jax.Array
+
+
+def list_noise_streams(ids: jax.Array | slice, size: int) -> NoiseStream:
+    """Return the streams `[M]` of a stack that holds the devices `ids` of a population of this `size`."""
+    devices = jnp.arange(size)[ids]
+    if isinstance(ids, slice):
+        return NoiseStream(devices, jnp.zeros_like(devices), jnp.ones_like(devices))
+    devices = replicate_stacked(devices)
+    order = jnp.argsort(devices)
+    first, stop = (jnp.searchsorted(devices[order], devices, side) for side in ("left", "right"))
+    return replicate_stacked(NoiseStream(devices, jnp.argsort(order) - first, stop - first))
+
+
+def make_poisson_sampler(
+    key: jax.Array, stream: NoiseStream, x: Any, y: Any, indices: jax.Array, size: jax.Array, protection: Protection
+) -> Callable[[jax.Array], Sample]:
+    """Make the function that maps a step index to the step's Poisson sample, for ONE row of a stack.
+
+    `key` is that of a `PrivateCall`, `x` and `y` hold the private examples of all devices, and `protection` has this
+    device's parameters of DP-SGD. The other arguments are as in `draws.make_minibatch_sampler`.
+
+    The `k` rows of one device share their sample, so together they are one Gaussian mechanism with `√k` times the
+    sensitivity. With `√k` times the noise, they are the single step that the accountant counts.
+
+    A sample that exceeds the capacity counts as empty, which costs no privacy: adjacent datasets have the same size, so
+    the same draws overflow in both. Keeping a part of it would let one example displace another.
     """
     n_max = indices.shape[0]
-    batch = batch_size or n_max
-    width = min(n_max, batch + math.ceil(3 * math.sqrt(batch)))  # one part is usually enough
+    places = jnp.arange(min(n_max, protection.capacity or n_max))
+    protection = protection._replace(noise_multiplier=protection.noise_multiplier * jnp.sqrt(stream.count))
+    device_key = jax.random.fold_in(key, stream.device)
 
     def sample(number: jax.Array) -> Sample:
-        sample_key, noise_key = jax.random.split(jax.random.fold_in(key, number))
+        sample_key, noise_key = jax.random.split(jax.random.fold_in(device_key, number))
         mask = (jax.random.uniform(sample_key, (n_max,)) < protection.rate) & (jnp.arange(n_max) < size)
         counts = jnp.cumsum(mask)
-
-        def part(start: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
-            numbers = start + jnp.arange(width)
-            rows = indices[jnp.minimum(jnp.searchsorted(counts, numbers, side="right"), size - 1)]
-            return x[rows], y[rows], (numbers < counts[-1]).astype(float)
-
-        return Sample(noise_key, part, counts[-1], protection.rate * size, protection)
+        rows = indices[jnp.minimum(jnp.searchsorted(counts, places, side="right"), size - 1)]
+        is_used = (places < counts[-1]) & (counts[-1] <= len(places))
+        examples = x[rows], y[rows], is_used.astype(float)
+        return Sample(jax.random.fold_in(noise_key, stream.copy), examples, protection.rate * size, protection)
 
     return sample
 
@@ -135,12 +155,14 @@ def _make_clipped_gradient_sum(loss: Callable, model: Clipped, clipping_norm: ja
         differentiate = jax.value_and_grad(lambda params, x, y: losses(params, x[None], y[None])[0])
         values, gradients = jax.vmap(differentiate, (None, 0, 0))(params, x, y)
         squares = jnp.sum(flatten_stacked(gradients) ** 2, axis=1)
+        gradients = jax.tree.map(lambda leaf: jnp.where(jnp.isfinite(leaf), leaf, 0), gradients)
         return values, squares, lambda weight: jax.tree.map(lambda leaf: weighted_sum(weight, leaf), gradients)
 
     def add_up(params: PyTree, x: jax.Array, y: jax.Array, weight: jax.Array) -> tuple[tuple[jax.Array, None], PyTree]:
         values, squares, pullback = per_example_norms(params, x, y)
-        gradient = pullback(weight * jnp.minimum(1, clipping_norm / jnp.sqrt(squares)))
-        return ((values * weight).sum(), None), gradient
+        is_counted = jnp.isfinite(squares) & (weight > 0)
+        factors = jnp.where(is_counted, weight * jnp.minimum(1, clipping_norm / jnp.sqrt(squares)), 0)
+        return (jnp.where(is_counted, values * weight, 0).sum(), None), pullback(factors)
 
     return add_up
 

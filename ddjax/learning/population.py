@@ -22,13 +22,12 @@ from ddjax.backend.plan import current_plan
 from ddjax.backend.sharding import replicate_stacked, shard_count
 from ddjax.calls import read_signature
 from ddjax.errors import InputError, check_number
-from ddjax.learning.dp_sgd import make_poisson_sampler
+from ddjax.learning.dp_sgd import list_noise_streams, make_poisson_sampler
 from ddjax.learning.draws import make_minibatch_sampler, take_steps
 from ddjax.learning.group import Group
 from ddjax.learning.optimizers import find_states, set_schedule_count
 from ddjax.learning.prediction import GroupModels, predict_groups
-from ddjax.learning.private_steps import mark_private_steps
-from ddjax.learning.sealing import add_probe, derive_noise_key, unseal_problem
+from ddjax.learning.sealing import PrivateCall, unseal_problem
 from ddjax.learning.tasks import check_targets, infer_task
 from ddjax.networks.faults import check_no_training_rates
 from ddjax.stacked import fill_missing
@@ -136,6 +135,7 @@ class _DeviceInputs(NamedTuple):
     minibatches: PyTree = None  # of all steps, drawn in advance
     largest: jax.Array | None = None  # examples of the largest device; set only with `Population._epoch_width`
     labels: jax.Array | None = None  # of all private examples, if `indices` does not lead to them
+    noise_stream: PyTree = None  # of DP-SGD
 
 
 class _StepCarry(NamedTuple):
@@ -271,6 +271,7 @@ class Population:
 
         Args:
           key: random key. Device `n` uses only `fold_in(key, n)`, so its draws do not depend on the other devices.
+            In a run, the noise and the samples of DP-SGD do not depend on this key.
           round: number of completed rounds, which determines the learning rate. It is a scalar, or `[N]` if it differs
             between devices.
           devices: parameters and optimizer states, as one stacked `Device` for each group in `self.groups`.
@@ -346,11 +347,13 @@ class Population:
         device. The argument `carried` is a pytree with leaves `[M, …]`. Each device passes its own row from one step to
         the next, and `Phase.carried` returns the final values. If `streams` `[M]` is given, the devices derive their
         random keys from these numbers instead of from `ids`.
+
+        With DP-SGD, a device that `ids` lists `k` times uses one Poisson sample for all its rows, and each row gets
+        independent noise with `k` times the variance. Together, the rows then cost as much privacy as one.
         """
-        sealed = problem
-        noise_key = None
+        call = None
         if group.learner.protected:
-            noise_key = derive_noise_key(problem, key)
+            call = PrivateCall(problem, key)
             problem = unseal_problem(problem)
         network = problem.network
         if correct or active is not None:
@@ -387,18 +390,19 @@ class Population:
         )
         if self._epoch_width:
             parts = parts._replace(largest=jnp.full_like(parts.size, problem.private_counts.max()))
+        if call:
+            parts = parts._replace(noise_stream=list_noise_streams(ids, len(problem.private_counts)))
         x, y = problem.x, problem.y
         if isinstance(ids, slice) or not getattr(x, "spread", False):
             parts = trainer.draw_minibatches(group, key, parts)
         else:  # a selected device may be computed on another shard than the one that holds its examples
             parts, x, y = trainer.draw_and_gather_examples(group, key, parts, x, y)
-        shared = _SharedInputs(key, common_round, x, y, reference, noise_key)
+        shared = _SharedInputs(key, common_round, x, y, reference, call.noise_key if call else None)
         group = group._replace(chunk=find_training_chunk(self, group))
         trained, phase = group.map(trainer.train, shared, stacked, parts)
-        if group.learner.protected:
+        if call:
             rows = ids if isinstance(ids, slice) and ids.step is None else slice(None)
-            mark_private_steps(key, phase.loss, trainer.most_steps, range(self.size)[rows])
-            phase = phase._replace(loss=add_probe(sealed, phase.loss))
+            return call.finish(trained, phase, trainer.most_steps, range(len(problem.private_counts))[rows])
         return trained, phase
 
     def predict(self, devices: tuple[Device, ...], x: jax.Array) -> jax.Array:
@@ -553,9 +557,10 @@ class _DeviceTrainer(NamedTuple):
         """Make the function that maps the number of a step to its key and its private minibatch."""
         x, y = shared.x, shared.y
         if shared.noise_key is not None:
-            key, noise_key = (jax.random.fold_in(key, part.number) for key in (shared.key, shared.noise_key))
-            sizes = part.size, self.population.batch_size
-            sample = make_poisson_sampler(noise_key, x, y, part.indices, *sizes, part.protection)
+            key = jax.random.fold_in(shared.key, part.number)
+            sample = make_poisson_sampler(
+                shared.noise_key, part.noise_stream, x, y, part.indices, part.size, part.protection
+            )
             return lambda number: (jax.random.fold_in(key, number), sample(number))
         frequencies: tuple = ()
         if self.learner.adjusts:

@@ -1,27 +1,30 @@
-"""What the traced program of an algorithm says about its DP-SGD steps: their number, and the use of their losses."""
+"""What the traced program of an algorithm says about its DP-SGD steps: their number, and the use of their losses.
 
-import collections
+Each call of the local training has its own noise, and leaves a mark in the trace. A call that runs more than once for
+one trace, as in a loop or under `jax.vmap`, would repeat its noise, and is refused.
+"""
+
 import re
-from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 
-from ddjax.backend.unstable import Jaxpr, JaxprEqn, count_scan_constants, dce_jaxpr, is_literal, list_inner_programs
+from ddjax.backend.unstable import Jaxpr, dce_jaxpr, list_inner_programs
 from ddjax.errors import InputError
 
-_STEPS = re.compile(r"(\d+) private steps of the devices (\d+):(\d+)")
-_LOSSES = "losses of private steps"
-_UNKNOWN = -1  # length of a while loop
+_MARK = re.compile(r"private call (\d+): (\d+) steps of the devices (\d+):(\d+)")
+_RUN_ONCE = "name", "cond", "jit", "closed_call", "remat2"
 _UNCOVERED = "the privacy guarantee epsilon does not hold for this algorithm, because"
+_REPEATED_NOISE = f"{_UNCOVERED} it trains {{}}, which can repeat the noise; train directly, in a Python loop"
 
 
-def mark_private_steps(key: jax.Array, losses: jax.Array, steps: int, devices: range) -> None:
-    """Record in the trace that some of the `devices` have taken `steps` steps with `key`, and have `losses` `[M]`."""
-    checkpoint_name(key, f"{steps} private steps of the devices {devices.start}:{devices.stop}")
-    checkpoint_name(losses, _LOSSES)
+def mark_private_steps(results: Any, losses: jax.Array, call: int, steps: int, devices: range) -> tuple[Any, jax.Array]:
+    """Return the `results` and the `losses` `[M]` of a call, in which the `devices` may have taken `steps` steps."""
+    name = f"private call {call}: {steps} steps of the devices {devices.start}:{devices.stop}"
+    # Because of the barrier, no transformation can keep the results and drop the mark.
+    return jax.lax.optimization_barrier((results, checkpoint_name(losses, name)))
 
 
 def check_losses_unused(program: Jaxpr) -> None:
@@ -31,115 +34,35 @@ def check_losses_unused(program: Jaxpr) -> None:
         raise InputError(f"{_UNCOVERED} it uses training losses, which have no noise; pass them only to `Info`")
 
 
-class _Value(NamedTuple):
-    """A variable of a program: a hash of the expression that computes it, and the loops in which it changes."""
-
-    expression: int
-    loops: frozenset[int] = frozenset()
-
-
-class _Training(NamedTuple):
-    """One marked call: its key, its devices, and its steps in all iterations of the loops around it."""
-
-    key: _Value
-    devices: range
-    steps: int
-
-
-def count_private_steps(program: Jaxpr, devices: int, calls: int) -> int:
-    """Return the most DP-SGD steps that one of the `devices` can take in some `calls` of a traced function.
-
-    The first argument of the function is a key, which differs between the calls.
+def count_private_steps(program: Jaxpr, devices: int) -> int:
+    """Return the most DP-SGD steps that one of the `devices` can take in a traced function.
 
     Raises:
-      InputError: the number is not known in advance, or two calls of the training would add the same noise.
+      InputError: the function would add the same noise twice.
     """
-    steps = np.zeros(devices, int)
-    users: dict[_Value, np.ndarray] = collections.defaultdict(lambda: np.zeros(devices, int))
-    inputs = [_Value(number) for number in range(len(program.invars))]
-    inputs[0] = _Value(0, frozenset([id(program)]))
-    trainings: list[_Training] = []
-    _follow(program, inputs, {id(program): calls}, trainings)
-    for training in trainings:
-        steps[training.devices] += training.steps
-        users[training.key][training.devices] += 1
-    if any(uses.max() > 1 for uses in users.values()):
-        raise _repeated_noise_error()
-    return int(steps.max())
+    return int(np.max(_find_calls(program, devices)[1]))
 
 
-def _repeated_noise_error() -> InputError:
-    return InputError(f"{_UNCOVERED} it trains twice with one key, and so with the same noise; split the round's key")
-
-
-def _follow(
-    program: Jaxpr, inputs: Sequence[_Value], loops: dict[int, int], trainings: list[_Training]
-) -> list[_Value]:
-    """Add the marked calls of a program to `trainings`, and return its results; `loops` has each loop's length."""
-    values = dict(zip(program.invars, inputs, strict=True))
-
-    def read(variable: Any) -> _Value:
-        if is_literal(variable):
-            return _Value(hash(str(variable.val)))
-        return values.get(variable, _Value(id(variable)))
-
+def _find_calls(program: Jaxpr, devices: int) -> tuple[set[int], Any]:
+    """Return the numbers of the calls in a program, and the most steps `[N]` of each device, or 0 without calls."""
+    calls: set[int] = set()
+    steps: Any = 0
     for equation in program.eqns:
-        operands = [*map(read, equation.invars)]
-        if equation.primitive.name == "name":
-            trainings += _read_mark(equation, operands[0], loops)
-        values.update(zip(equation.outvars, _apply(equation, operands, loops, trainings), strict=True))
-    return [*map(read, program.outvars)]
-
-
-def _read_mark(equation: JaxprEqn, operand: _Value, loops: dict[int, int]) -> Iterator[_Training]:
-    name = equation.params["name"]
-    if name == _LOSSES and len(getattr(equation.invars[0].aval, "shape", ())) > 1:
-        raise InputError(f"{_UNCOVERED} it trains under jax.vmap; train in a loop, with a new key each time")
-    if not (match := _STEPS.fullmatch(name)):
-        return
-    if _UNKNOWN in loops.values():
-        raise InputError(f"{_UNCOVERED} it trains in a loop of unknown length; give the loop a fixed length")
-    if any(length > 1 and loop not in operand.loops for loop, length in loops.items()):
-        raise _repeated_noise_error()
-    steps, start, stop = map(int, match.groups())
-    yield _Training(operand, range(start, stop), steps * int(np.prod([*loops.values()])))
-
-
-def _apply(
-    equation: JaxprEqn, operands: list[_Value], loops: dict[int, int], trainings: list[_Training]
-) -> list[_Value]:
-    """Return the results of an equation, and follow the programs in it."""
-    kind = equation.primitive.name
-    bodies = list_inner_programs(equation.params)
-    varying = frozenset[int]().union(*(operand.loops for operand in operands))
-    expression = hash((kind, *operands, id(equation) if bodies else str(equation.params)))
-    if kind == "cond":
-        branches: list[list[_Training]] = [[] for _ in bodies]
-        for body, calls in zip(bodies, branches, strict=True):
-            _follow(body, operands[1:], loops, calls)
-        trainings += _join_branches(branches)
-    elif kind in ("scan", "while"):
-        loop = id(equation)
-        for body in bodies:
-            inputs = [_Value(hash((expression, n)), varying | {loop}) for n in range(len(body.invars))]
-            if kind == "scan":
-                constants = count_scan_constants(equation)
-                inputs[:constants] = operands[:constants]
-            _follow(body, inputs, loops | {loop: equation.params.get("length", _UNKNOWN)}, trainings)
-    elif (
-        len(bodies) == 1 and len(bodies[0].invars) == len(operands) and len(bodies[0].outvars) == len(equation.outvars)
-    ):
-        return _follow(bodies[0], operands, loops, trainings)
-    return [_Value(hash((expression, n)), varying) for n in range(len(equation.outvars))]
-
-
-def _join_branches(branches: list[list[_Training]]) -> list[_Training]:
-    """Return calls that cover each branch of a condition; only one branch runs, so they may share their keys."""
-    longest: dict[tuple[_Value, range, int], _Training] = {}
-    for branch in branches:
-        seen = collections.Counter[tuple[_Value, range]]()
-        for training in branch:
-            seen[training.key, training.devices] += 1
-            place = training.key, training.devices, seen[training.key, training.devices]
-            longest[place] = max(longest.get(place, training), training, key=lambda call: call.steps)
-    return [*longest.values()]
+        kind = equation.primitive.name
+        parts = [_find_calls(body, devices) for body in list_inner_programs(equation.params)]
+        if kind == "name" and (mark := _MARK.fullmatch(equation.params["name"])):
+            if len(getattr(equation.invars[0].aval, "shape", ())) > 1:
+                raise InputError(_REPEATED_NOISE.format("under jax.vmap"))
+            call, length, start, stop = map(int, mark.groups())
+            parts = [({call}, np.pad(np.full(stop - start, length), (start, devices - stop)))]
+        if kind == "cond":  # only one branch runs
+            numbers, counts = zip(*parts, strict=True)
+            parts = [(set().union(*numbers), np.max(np.broadcast_arrays(*counts), 0))]
+        for inner_calls, inner_steps in parts:
+            if inner_calls and kind not in _RUN_ONCE and equation.params.get("length") != 1:
+                raise InputError(_REPEATED_NOISE.format(f"inside JAX's {kind}"))
+            if inner_calls & calls:
+                raise InputError(_REPEATED_NOISE.format("twice through a function that JAX traces once, as under jit"))
+            calls |= inner_calls
+            steps = steps + inner_steps
+    return calls, steps

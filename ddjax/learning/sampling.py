@@ -8,10 +8,11 @@ import jax
 import jax.numpy as jnp
 
 from ddjax.backend import sharding
-from ddjax.backend.exchange import read_rows, write_rows
+from ddjax.backend.exchange import put_rows, read_rows, take_rows, write_rows
 from ddjax.backend.plan import current_plan
 from ddjax.learning.draws import take_steps
 from ddjax.learning.group import Group
+from ddjax.stacked import select_devices
 from ddjax.types import PyTree
 
 
@@ -37,6 +38,10 @@ def update_sampled(
       most: largest number of devices that can take part.
       share: usual fraction of the devices that take part.
     """
+    if group.learner.protected:  # DP-SGD needs one call, which lists no device twice
+        rows = sharding.replicate_stacked(jnp.sort(jnp.argsort(~sampled)[:most]))
+        before = take_rows(stacked, rows)
+        return put_rows(stacked, rows, select_devices(sampled[rows], function(rows, before), before))
     shards = sharding.shard_count()
     height = math.ceil(group.size / shards)
     width = most = min(most, height)

@@ -5,19 +5,27 @@ does not follow from any key that the algorithm gets. This prevents mistakes; Py
 these values on purpose.
 """
 
+import itertools
 from typing import Any, NoReturn
 
 import jax
 
+from ddjax.backend.keys import convert_to_threefry
 from ddjax.backend.mistakes import locate_caller
 from ddjax.errors import InputError
-from ddjax.types import Problem
+from ddjax.learning.private_steps import mark_private_steps
+from ddjax.types import Algorithm, Problem
 
 _EXAMPLES = "only the steps of DP-SGD may read private examples; use public data, such as the reference set"
 _REASONS = dict.fromkeys(("x", "y", "private_indices", "private_test", "new_devices"), _EXAMPLES)
 _REASONS["protection"] = "the steps of DP-SGD own their noise, their sampling and their clipping"
 LOSSES = "the training losses have no noise, so an algorithm must not use them"
 _DIRECT_STREAM = 2**32 - 1  # the number of no device
+
+
+def is_private(algorithm: Algorithm, problem: Problem) -> bool:
+    """Return whether a run has a guarantee of differential privacy, so that only values with noise may end it."""
+    return problem.protection is not None or algorithm.extras.get("has_client_privacy", False)
 
 
 def refuse(reason: str) -> NoReturn:
@@ -56,12 +64,13 @@ jax.tree_util.register_pytree_node(Sealed, Sealed._refuse, Sealed._refuse)  # so
 
 
 class _Seal:
-    """The arguments of `seal_problem`, and the `stand_ins` for the private fields."""
+    """The arguments of `seal_problem`, the `stand_ins` for the private fields, and the numbers of `calls`."""
 
     def __init__(self, problem: Problem, key: Any, probe: Any):
         self.problem = problem
         self.key = key
         self.probe = probe
+        self.calls = itertools.count()
         present = {name: value for name in _REASONS if (value := getattr(problem, name)) is not None}
         self.stand_ins: dict[str, Any] = {name: Sealed(value, _REASONS[name], self) for name, value in present.items()}
 
@@ -101,7 +110,8 @@ def seal_problem(problem: Problem, key: jax.Array | None, probe: jax.Array | Non
     Args:
       problem: the whole problem.
       key: key of the noise and of the Poisson samples in this call of the algorithm; with `None`, it must not train.
-      probe: number that is added to the training losses, so that a trace shows what depends on them.
+      probe: number that is added to the training losses, so that a trace shows what depends on them. Only such a
+        trace has the marks of `private_steps`.
     """
     return problem if problem.protection is None else hide_examples(problem, key, probe)
 
@@ -114,26 +124,34 @@ def unseal_problem(problem: Problem) -> Problem:
     return Problem(*problem)._replace(**private)
 
 
-def derive_noise_key(problem: Problem, key: jax.Array) -> jax.Array:
-    """Return the key of the DP-SGD steps that an algorithm starts with `key`, which only tells its calls apart.
+class PrivateCall:
+    """One call of the local training with DP-SGD.
 
-    A script that calls an algorithm itself, on a problem that is not sealed, holds all data and keys anyway.
+    Args:
+      problem: the problem that the algorithm has passed.
+      key: the algorithm's key. It has no say in the noise unless the problem is not sealed, as in a script that calls
+        an algorithm itself, and so holds all data and keys anyway.
+
+    Attributes:
+      noise_key: key of the noise and of the Poisson samples, which no other call in the same trace gets.
     """
-    seal = _find_seal(problem)
-    if not seal:
-        return jax.random.fold_in(key, _DIRECT_STREAM)
-    if seal.key is None:
-        refuse("an algorithm may train only in `init` and in `round`, where its steps are counted")
-    secret = seal.key
-    for word in jax.random.key_data(key):
-        secret = jax.random.fold_in(secret, word)
-    return secret
 
+    def __init__(self, problem: Problem, key: jax.Array):
+        seal = _find_seal(problem)
+        if seal and seal.key is None:
+            refuse("an algorithm may train only in `init` and in `round`, where its steps are counted")
+        self._key = key
+        self._probe = seal.probe if seal else None
+        self._number = next(seal.calls) if seal else _DIRECT_STREAM
+        self.noise_key = jax.random.fold_in(convert_to_threefry(seal.key if seal else key), self._number)
 
-def add_probe(problem: Problem, losses: jax.Array) -> jax.Array:
-    """Add the `probe` of a sealed problem, if it has one, to the training losses."""
-    seal = _find_seal(problem)
-    return losses if not seal or seal.probe is None else losses + seal.probe
+    def finish(self, trained: Any, phase: Any, steps: int, devices: range) -> tuple[Any, Any]:
+        """Return the results of the call, in which each of the `devices` may have taken this many `steps`."""
+        if self._probe is None:
+            return trained, phase
+        losses = phase.loss + 0 * jax.random.uniform(self._key)  # so that a `vmap` over keys alone shows, too
+        (trained, phase), losses = mark_private_steps((trained, phase), losses, self._number, steps, devices)
+        return trained, phase._replace(loss=losses + self._probe)
 
 
 def _find_seal(problem: Problem) -> _Seal | None:

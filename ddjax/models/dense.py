@@ -53,6 +53,11 @@ def _matmul_backward(residuals, g):
 kernel_matmul.defvjp(_matmul_forward, _matmul_backward)
 
 
+def _zero_nonfinite(x: jax.Array) -> jax.Array:
+    """Keep infinities and NaNs out of a sum over examples; the weight 0, which their norm gives them, would not."""
+    return jnp.where(jnp.isfinite(x), x, 0)
+
+
 @jax.custom_vjp
 def _record_norms(outputs: jax.Array, x: jax.Array, squares: jax.Array) -> jax.Array:
     return outputs
@@ -60,7 +65,7 @@ def _record_norms(outputs: jax.Array, x: jax.Array, squares: jax.Array) -> jax.A
 
 def _record_norms_backward(x, g):
     # The gradient of an example is the outer product of g and (x, 1).
-    return g, jnp.zeros_like(x), jnp.sum(g**2, axis=1) * (jnp.sum(x**2, axis=1) + 1)
+    return _zero_nonfinite(g), jnp.zeros_like(x), jnp.sum(g**2, axis=1) * (jnp.sum(x**2, axis=1) + 1)
 
 
 _record_norms.defvjp(lambda outputs, x, squares: (outputs, x), _record_norms_backward)
@@ -93,5 +98,6 @@ class Dense(nnx.Module):
 
     def __call__(self, x: jax.Array) -> jax.Array:
         """Map `x` `[B, in]` to `[B, out]`."""
-        outputs = (allow_forward_mode(kernel_matmul)(self.kernel[...], x) + self.bias[...][:, None]).T
+        inputs = x if self.squares is None else _zero_nonfinite(x)
+        outputs = (allow_forward_mode(kernel_matmul)(self.kernel[...], inputs) + self.bias[...][:, None]).T
         return outputs if self.squares is None else _record_norms(outputs, x, self.squares)

@@ -9,6 +9,7 @@ import numpy as np
 
 from ddjax.backend.purposes import tracing_for
 from ddjax.learning import CLASSIFICATION, infer_task
+from ddjax.learning.sealing import is_private
 from ddjax.types import Algorithm, Info, Problem, working_dtype
 
 # A device has diverged if its smoothed private loss is more than this many times the loss at the start.
@@ -59,8 +60,10 @@ def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem, 
     """Initialize the divergence monitor before the first round; `rows` come from `sample_private_rows`."""
     task = infer_task(problem.y)
     dtype = working_dtype()
-    if (population := algorithm.extras.get("population")) and population.groups[0].learner.has_own_loss:
-        start = jnp.full(len(problem.private_counts), jnp.inf, dtype)  # such a loss may be negative, or start near 0
+    population = algorithm.extras.get("population")
+    has_own_loss = population and population.groups[0].learner.has_own_loss  # which may be negative, or start near 0
+    if has_own_loss or is_private(algorithm, problem):
+        start = jnp.full(len(problem.private_counts), jnp.inf, dtype)
         return DivergenceMonitor(jnp.zeros_like(start), start)
     with tracing_for("evaluation"):
         s = algorithm.predict(state, problem.x[rows])

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from ddjax.backend.keys import convert_to_threefry
 from ddjax.learning.sealing import seal_problem
 from ddjax.simulation.timing import Timing
 from ddjax.simulation.totals import Totals
@@ -51,7 +52,10 @@ def call_init(algorithm: Algorithm, key: jax.Array, problem: Problem) -> Any:
 
 def call_round(algorithm: Algorithm, key: jax.Array, state: Any, problem: Problem, noise_key: Any) -> tuple[Any, Info]:
     """Run a round with the results of `make_round_keys`."""
-    return algorithm.round(key, state, seal_problem(problem, noise_key))
+    after, info = algorithm.round(key, state, seal_problem(problem, noise_key))
+    if noise_key is not None:  # an algorithm that repeated a number would repeat its noise, in steps that nobody counts
+        after = replace_round(after, state.round + 1)
+    return after, info
 
 
 def make_round_keys(key: jax.Array, round: Any, problem: Problem) -> tuple[jax.Array, jax.Array | None]:
@@ -63,7 +67,9 @@ def make_round_keys(key: jax.Array, round: Any, problem: Problem) -> tuple[jax.A
 
 
 def _make_noise_key(key: jax.Array, round: Any, problem: Problem) -> jax.Array | None:
-    return None if problem.protection is None else jax.random.fold_in(jax.random.fold_in(key, _NOISE_STREAM), round)
+    if problem.protection is None:
+        return None
+    return jax.random.fold_in(jax.random.fold_in(convert_to_threefry(key), _NOISE_STREAM), round)
 
 
 def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) -> Callable[..., tuple[Any, Totals]]:

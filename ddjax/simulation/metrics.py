@@ -13,6 +13,7 @@ from ddjax.backend import sharding
 from ddjax.backend.purposes import tracing_for
 from ddjax.learning import CLASSIFICATION, infer_task
 from ddjax.learning.own_loss import TEST_MINIBATCH, UNDEFINED, divide_test_set
+from ddjax.learning.sealing import is_private
 from ddjax.learning.tasks import OWN_TASK
 from ddjax.simulation.blocks import DeviceBlocks, Predict, divide_devices, map_in_blocks
 from ddjax.simulation.device_sample import DeviceSample
@@ -84,7 +85,8 @@ def evaluate_algorithm(
         sample = algorithm.extras.get("disagreement_sample", 0)
         mean_model = average and average(state)
         devices = algorithm.extras.get("device_sample")
-        return evaluate_devices(predict, problem, mean_model, scored, weights, scorer, sample, has_one_model, devices)
+        arguments = mean_model, scored, weights, scorer, sample, has_one_model, devices
+        return evaluate_devices(predict, problem, *arguments, has_privacy=is_private(algorithm, problem))
 
 
 @jax.named_scope("evaluation")
@@ -98,6 +100,7 @@ def evaluate_devices(
     sample: int = 0,
     has_one_model: bool = False,
     device_sample: DeviceSample | None = None,
+    has_privacy: bool = False,
 ) -> Measures:
     """Evaluate the devices' predictions on the test set and the reference set, in blocks of devices and examples.
 
@@ -111,6 +114,7 @@ def evaluate_devices(
       sample: number of evenly spaced reference examples on which the disagreement is measured; 0 for all.
       has_one_model: whether `predict` returns only one row, which stands for all devices; so do the results then.
       device_sample: the devices to score; `None` for all.
+      has_privacy: whether the local test sets are protected, and so have no say in `Measures.finite`.
     """
     scorer = scorer or Scorer(infer_task(problem.y))
     devices = problem.private_counts.shape[0]
@@ -131,7 +135,8 @@ def evaluate_devices(
     if average:
         measures = measures._replace(average_score=_score_average_model(scorer, average, problem))
     if problem.private_test is not None:
-        measures = _add_local_scores(measures, scorer, blocks, problem.private_test, scored)
+        local = _add_local_scores(measures, scorer, blocks, problem.private_test, scored)
+        measures = local._replace(finite=measures.finite) if has_privacy else local
     own_scores = {name: mask_unscored(score, scored) for name, score in measures.own_scores.items()}
     return _leave_out_undefined(measures._replace(own_scores=own_scores), scorer.task.metric)
 

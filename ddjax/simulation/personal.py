@@ -15,6 +15,7 @@ import numpy as np
 from ddjax.algorithms.fedavg import replicate_tree
 from ddjax.errors import DivergedError, InputError
 from ddjax.learning import Population
+from ddjax.learning.sealing import is_private
 from ddjax.simulation.metrics import mask_unscored, score_local_test_sets
 from ddjax.simulation.scoring import find_scorer
 from ddjax.simulation.simulation import Simulation
@@ -72,10 +73,10 @@ def evaluate_personalized(simulation: Simulation, state: Any, seed: int, steps: 
       The scores `[N]`, NaN for a Byzantine device and for a device without a local test set.
 
     Raises:
-      DivergedError: if a device diverges during fine-tuning.
+      DivergedError: if a device diverges during fine-tuning, in a run without differential privacy.
     """
     score, finite = simulation.apply(_personalized_scorer(steps, first_step), state, np.uint32(seed))
-    if not finite.all():
+    if not (finite.all() or is_private(simulation.algorithm, simulation.problem)):
         raise DivergedError(int(state.round), int(finite.argmin()))
     return np.asarray(score, np.float64)
 

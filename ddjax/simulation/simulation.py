@@ -15,7 +15,7 @@ from ddjax.backend.accelerators import runs_on_host
 from ddjax.backend.cores import has_idle_cores
 from ddjax.backend.eager import abstract_key, infer_shapes, is_eager, mute_debugging
 from ddjax.backend.footprint import matmul_flops, operation_count, unpadded_bytes
-from ddjax.backend.keys import place_key
+from ddjax.backend.keys import convert_to_threefry, place_key
 from ddjax.backend.memo import is_sharing
 from ddjax.backend.mistakes import allow_rank_promotion, check_repeatable, explain_mistakes
 from ddjax.backend.placement import group_sizes, place_problem
@@ -242,7 +242,7 @@ class Simulation:
         """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
         round = jax.jit(partial(self._make.round))  # a new function, for which JAX has no earlier trace
         key = abstract_key()
-        noise_key = None if self.problem.protection is None else key
+        noise_key = None if self.problem.protection is None else jax.eval_shape(convert_to_threefry, key)
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh), follow_plan(self.plan):
             return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters, noise_key)
 

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 from jax import export
 
 from ddjax.backend import unstable
+from ddjax.backend.keys import convert_to_threefry
 from ddjax.errors import InputError
 from ddjax.learning.sealing import unseal_problem
 from ddjax.simulation.simulation import Simulation
@@ -75,7 +76,7 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
             next(present) if need else jnp.zeros(leaf.shape, leaf.dtype)
             for need, leaf in zip(needed, leaves, strict=True)
         ]
-        noise_key = None if problem.protection is None else key  # which no count reads
+        noise_key = None if problem.protection is None else convert_to_threefry(key)  # which no count reads
         data = jax.tree.leaves((unseal_problem(problem), simulation.hyperparameters, noise_key))
         values, counted = program.call(key, *state_leaves, *data)
         zeros = jnp.zeros(info.loss.shape, info.loss.dtype)

@@ -240,7 +240,7 @@ def test_dp_sgd_clips_the_gradients_of_an_own_loss_without_the_frozen_layer():
     x = np.asarray(built.problem.x)
     tags = y.view(np.uint8)[:, :3]
     noiseless = ddjax.types.Protection(1.0, 0.0, 0.05, 1.0)
-    sample = ddjax.learning.dp_sgd.Sample(jax.random.key(0), lambda start: (x, y, jnp.ones(18)), 18, 18.0, noiseless)
+    sample = ddjax.learning.dp_sgd.Sample(jax.random.key(0), (x, y, jnp.ones(18)), 18.0, noiseless)
     gradient, _ = jax.jit(lambda params: learner.gradient(jax.random.key(0), params, sample))(params)
 
     def clipped(x, tags):

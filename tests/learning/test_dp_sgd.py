@@ -13,13 +13,15 @@ from scipy.stats import binom, norm
 from testlib.small import BATCH, CLASSES, DEVICES, DIMENSIONS, make_learners, rounds, small_problem
 
 import ddjax
+from ddjax.backend.unstable import open_program, walk_equations
 from ddjax.errors import InputError
 from ddjax.learning import calibrate_dp_noise, round_keys, with_proxy
 from ddjax.learning.accountant import other_epsilons
+from ddjax.learning.dp_sgd import NoiseStream, Sample, make_poisson_sampler
 from ddjax.learning.losses import softmax_cross_entropy
-from ddjax.learning.sealing import derive_noise_key
+from ddjax.learning.sealing import PrivateCall
 from ddjax.models import Dense, build_model
-from ddjax.types import Protection
+from ddjax.types import Capacity, Protection
 
 RATE, DELTA = 0.2, 1e-3
 
@@ -48,6 +50,7 @@ def normal(key, shapes):
 def one_by_one(gradient, params, problem, n, key, protection):
     """The parameters of device `n` after a step, and the norm of the gradient of each example that it drew."""
     drawing, noise_key = jax.random.split(key)
+    noise_key = jax.random.fold_in(noise_key, 0)
     x, y, indices, counts = map(np.asarray, (problem.x, problem.y, problem.private_indices, problem.private_counts))
     indices, count = indices[n], counts[n]
     drawn = np.asarray(jax.random.uniform(drawing, indices.shape))[:count] < protection.rate[n]
@@ -73,13 +76,12 @@ def test_a_step_is_that_of_a_loop_over_examples(model):
     make = build_model(model, (DIMENSIONS,), CLASSES) if model == "mlp" else model
     learner = ddjax.supervised_learner(make, optax.sgd(RATE), protected=True, micro_batch=3)
     population = ddjax.Population([ddjax.Group(learner, DEVICES)], BATCH)
-    # Devices draw more examples than a budget would let them, so that a step needs several parts.
     protection = Protection(*(np.linspace(*ends, DEVICES) for ends in ((0.6, 0.9), (0.1, 2.0), (0.5, 5.0), (1.0, 1.0))))
     problem = small_problem()._replace(protection=jax.tree.map(jnp.asarray, protection))
     before, after = (
         jax.device_get(state.devices[0].params) for state in rounds(ddjax.local(population), problem, 1)[1]
     )
-    key = derive_noise_key(problem, round_keys(jax.random.fold_in(jax.random.key(7), 0)).train)
+    key = PrivateCall(problem, round_keys(jax.random.fold_in(jax.random.key(7), 0)).train).noise_key
     gradient, norms = jax.jit(jax.grad(learner.objective)), []
     for n in range(DEVICES):
         start, end = (jax.tree.map(lambda leaf, n=n: leaf[n], params) for params in (before, after))
@@ -87,7 +89,7 @@ def test_a_step_is_that_of_a_loop_over_examples(model):
         expected, of_device = one_by_one(gradient, start, problem, n, step_key, protection)
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), end, expected)
         norms.append(np.array(of_device) < protection.clipping_norm[n])
-    assert max(map(len, norms)) > 20  # twice as many as fit into one part
+    assert max(map(len, norms)) > 20  # without a capacity, a sample may be far larger than the batch size
     assert 0 < np.concatenate(norms).mean() < 1  # some gradients are clipped
 
 
@@ -104,6 +106,50 @@ def test_without_noise_and_clipping_a_step_is_ordinary():
 
     ends = run(ordinary, problem), run(protected, silent)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), *ends)
+
+
+@pytest.mark.parametrize("model", ["mlp", Twice])
+def test_an_example_without_a_finite_gradient_counts_as_zero(model):
+    make = build_model(model, (DIMENSIONS,), CLASSES) if model == "mlp" else model
+    learner = ddjax.supervised_learner(make, optax.sgd(RATE), protected=True)
+    key = jax.random.key(0)
+
+    @jax.jit
+    def differentiate(x, weight):
+        sample = Sample(key, (x, jnp.zeros(6, int), weight), 6.0, Protection(1.0, 0.0, 0.5, 1.0))
+        gradient, info = learner.gradient(key, learner.init(key).params, sample)
+        return gradient, info.loss
+
+    x = jax.random.normal(key, (6, DIMENSIONS))
+    broken = x.at[0, 0].set(np.nan).at[1, 0].set(np.inf).at[2].set(np.nan)
+    expected = differentiate(x, jnp.array([0.0, 0, 0, 1, 1, 1]))
+    actual = differentiate(broken, jnp.array([1.0, 1, 0, 1, 1, 1]))
+    jax.tree.map(partial(np.testing.assert_allclose, atol=1e-6, equal_nan=False), actual, expected)
+    assert all(leaf.any() for leaf in jax.tree.leaves(expected))
+
+
+def draw_samples(copy, count, capacity):
+    """Return the inputs and the weights of 2,000 samples of 20 examples, each of which is drawn with chance 1/4."""
+    x = jnp.arange(20)
+    protection = Protection(0.25, 1.0, 1.0, 1.0, Capacity(capacity))
+    sample = make_poisson_sampler(jax.random.key(0), NoiseStream(0, copy, count), x, x, x, 20, protection)
+    return jax.jit(jax.vmap(lambda number: sample(number)._examples[1:]))(jnp.arange(2000))
+
+
+def test_a_sample_is_complete_or_empty_and_the_rows_of_a_device_share_it():
+    rows, weights = draw_samples(0, 1, capacity=6)
+    chances = binom.pmf(np.arange(7), 20, 0.25)
+    chances[0] += binom.sf(6, 20, 0.25)
+    np.testing.assert_allclose(np.bincount(weights.sum(1).astype(int)) / 2000, chances, atol=0.03)
+    np.testing.assert_array_equal(draw_samples(1, 2, capacity=6)[0], rows)
+
+
+def test_a_private_step_has_no_loop_of_unknown_length():
+    population = make_learners(protected=True)
+    problem = calibrate_dp_noise(small_problem(), population, rounds=1, epsilon=1.0, delta=DELTA)
+    train = partial(population.train_group, population.groups[0], jax.random.key(0), 0)
+    program = open_program(jax.make_jaxpr(train)(population.shapes[0], problem, jnp.arange(DEVICES)))
+    assert "while" not in {equation.primitive.name for equation in walk_equations(program)}
 
 
 def budget(counts, steps, epsilon, delta, batch_size=0):
@@ -164,6 +210,25 @@ def test_a_person_with_several_examples_costs_what_an_integral_says():
         pairs = (held, empty), (empty, held)
         delta = max(np.maximum(p - np.exp(epsilon) * q, 0).sum() * (x[1] - x[0]) for p, q in pairs)
         assert delta == pytest.approx(1e-3, rel=0.1)
+
+
+def test_a_person_s_epsilon_holds_on_the_larger_device_too():
+    protection = budget([16, 64], 5, 1.0, 1e-5, batch_size=16)
+    chances = binom.pmf(np.arange(11), 10, 0.25).tolist()
+    noise = float(protection.noise_multiplier[1])
+    step = dp_accounting.dp_event.MixtureOfGaussiansDpEvent(noise, [*map(float, range(11))], chances)
+    expected = dp_accounting.pld.PLDAccountant(value_discretization_interval=0.1).compose(step, 5).get_epsilon(1e-5)
+    assert other_epsilons(protection, 5, 1e-5)[1][10] == pytest.approx(expected, rel=2e-3)
+
+
+def test_a_tiny_delta_gets_the_noise_of_renyi_accounting():
+    protection = budget([200], 20, 2.0, 1e-16, batch_size=16)
+    step = dp_accounting.PoissonSampledDpEvent(
+        0.08, dp_accounting.GaussianDpEvent(float(protection.noise_multiplier[0]))
+    )
+    assert 1.99 < dp_accounting.rdp.RdpAccountant().compose(step, 20).get_epsilon(1e-16) <= 2
+    replaced, groups = other_epsilons(protection, 20, 1e-16)
+    assert np.isfinite([replaced, *groups.values()]).all()
 
 
 def test_an_empty_example_has_no_gradient():

@@ -150,7 +150,7 @@ INTERFACES = [spy_on_protocol, spy_on_rule, spy_on_variant, spy_on_algorithm]
 
 def run(simulation, spy):
     spy.seen.clear()
-    key = jax.random.key(0)
+    key = jax.random.key(11)  # dry runs show the key 0 to a user's code
     state, totals = simulation.advance(key, simulation.init(key), simulation.zeros(), 2)
     simulation.measure(state)
     jax.effects_barrier()
@@ -189,12 +189,12 @@ def test_a_method_takes_no_epsilon():
 
 
 def list_descendants(keys):
-    """Derive all keys of five generations; `split(key)[i]` is `fold_in(key, i)`."""
+    """Derive all keys of six generations; `split(key)[i]` is `fold_in(key, i)`."""
     numbers = np.array([0, 1, 2, 2**32 - 1], np.uint32)
     derive = jax.jit(jax.vmap(jax.vmap(jax.random.fold_in, (None, 0)), (0, None)))
     generation = jax.random.wrap_key_data(np.array([*keys], np.uint32))
     found = set(keys)
-    for _ in range(5):
+    for _ in range(6):
         generation = derive(generation, numbers).ravel()
         found |= {*map(tuple, np.asarray(jax.random.key_data(generation)).tolist())}
     return found
@@ -202,7 +202,7 @@ def list_descendants(keys):
 
 @pytest.fixture
 def secrets(monkeypatch):
-    """A spy on the keys of the noise; each has the same parent as the key of its Poisson sample."""
+    """A spy on the keys of the noise; each descends from the parent of the key of its Poisson sample."""
     spy = Spy()
     create = dp_sgd.Sample.__init__
     monkeypatch.setattr(
@@ -238,6 +238,17 @@ def train_without_noise(net):
     plain.train(net.key(), 0, net.devices, net.problem)
 
 
+def train_with_mapped_gradients(net):
+    (group,) = net.population.groups
+
+    def gradient(key, params, *rest, **options):
+        both = ddjax.stacked.replicate_tree(params, 2)
+        return jax.vmap(lambda params: group.learner.gradient(key, params, *rest, **options))(both)
+
+    mapped = ddjax.Population([group._replace(learner=group.learner._replace(gradient=gradient))], batch_size=0)
+    mapped.train(net.key(), 0, net.devices, net.problem)
+
+
 MISTAKES = {
     "labels as a fill": lambda net: net.upload(net.predict(), fill=jnp.mean(net.problem.y)),
     "labels as a message": lambda net: net.upload(net.problem.y),
@@ -251,6 +262,7 @@ MISTAKES = {
     "other noise": lambda net: train_on(net, net.problem._replace(protection=None)),
     "other sizes": lambda net: train_on(net, net.problem._replace(private_counts=net.problem.private_counts // 2)),
     "learner without noise": train_without_noise,
+    "two gradients with one noise": train_with_mapped_gradients,
     "losses": lambda net: net.population.train(net.key(), 0, net.devices, net.problem)[1].loss.argmin(),
 }
 

@@ -642,7 +642,7 @@ def trace_private_steps(experiment: Experiment) -> int:
     for program in first, later:
         check_losses_unused(program)
     devices = experiment.population.size
-    return count_private_steps(first, devices, 1) + count_private_steps(later, devices, experiment.record.rounds)
+    return count_private_steps(first, devices) + experiment.record.rounds * count_private_steps(later, devices)
 
 
 def current_input_digest(settings: Record) -> str:

@@ -842,4 +842,15 @@ _CORRECTIONS = (
     ),
     Correction(15, "Muon scaled the steps of built-in dense layers wrongly", _applies_muon_to_dense_layers),
     Correction(15, "the reference set could contain inputs of the test set", _may_distill_test_inputs),
+    Correction(
+        16,
+        "if its algorithm trains twice with equal keys, lists a device twice or differentiates a private step, its "
+        "privacy guarantee does not hold, and its models must not be published",
+        lambda run: run["epsilon"] and run.has_own("algorithm", ALGORITHMS),
+    ),
+    Correction(
+        16,
+        "with the random generator unsafe_rbg, devices shared their noise, so its models must not be published",
+        lambda run: run["epsilon"] and run.config.get("prng", {}).get("jax_default_prng_impl") == "unsafe_rbg",
+    ),
 )

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pandas as pd
 import pytest
+from flax import nnx
 from safetensors import safe_open
 
 import ddjax
@@ -125,6 +126,28 @@ def test_the_noise_is_secret_unless_a_seed_is_given(tmp_path, level):
     assert len({flatten(run).tobytes() for run in (seeded[0], resumed, ddjax.train(**settings))}) == 3
 
 
+class Rooted(nnx.Module):
+    """A model that is not defined for inputs below −50."""
+
+    def __init__(self, rngs):
+        self.layer = nnx.Linear(3, 2, rngs=rngs)
+
+    def __call__(self, x):
+        return self.layer(jnp.log(x + 50))
+
+
+@pytest.mark.parametrize(("models", "value"), [("linear", 1e7), (Rooted, -100)])
+@pytest.mark.parametrize("level", ["epsilon", "client_epsilon"])
+def test_private_outliers_do_not_end_a_run(level, models, value):
+    x = X[:40].copy()
+    x[:20, 0] = value  # some are trained on, and some are in the local test set
+    settings = PRIVATE | {"epsilon": 0, level: 8, "models": models, "private_test": 0.3, "batch_size": 0, "seed": 0}
+    settings |= {"personal_steps": 1} if level == "client_epsilon" else {}
+    data = {"train": [(x, Y[:40]), (X[40:], Y[40:])], "test": (X[:9] / 2, Y[:9])}
+    run = ddjax.train(dataset=data, standardize="none", verbose=False, **settings)
+    assert np.isfinite(flatten(run)).all()
+
+
 def repeat_in_python(train, key, state):
     for part in jax.random.split(key, 3):
         state = train(part, state)
@@ -140,11 +163,7 @@ def repeat_in_branches(train, key, state):
 
 
 def repeat_with_one_key(train, key, state):
-    return train(key, train(key, state))
-
-
-def repeat_in_scan_with_one_key(train, key, state):
-    return jax.lax.fori_loop(0, 3, lambda n, state: train(key, state), state)
+    return train(key, train(key, train(jax.random.key(0), state)))
 
 
 def repeat_while(train, key, state):
@@ -153,10 +172,6 @@ def repeat_while(train, key, state):
 
 def repeat_in_vmap(train, key, state):
     return jax.tree.map(lambda leaf: jnp.take(leaf, 0, 0), jax.vmap(train, (0, None))(jax.random.split(key), state))
-
-
-def train_with_a_constant_key(train, key, state):
-    return train(jax.random.key(0), state)
 
 
 def build_repeating(repeat):
@@ -176,7 +191,7 @@ def build_repeating(repeat):
     return build(dataset=(X, Y), local_steps=2, **PRIVATE | {"algorithm": repeat.__name__})
 
 
-@pytest.mark.parametrize("repeat", [repeat_in_python, repeat_in_scan, repeat_in_branches])
+@pytest.mark.parametrize("repeat", [repeat_in_python, repeat_with_one_key, repeat_in_branches])
 def test_the_noise_covers_every_pass_of_a_round(repeat):
     experiment = build_repeating(repeat)
     assert experiment.private_steps == 2 * 4 * 2
@@ -187,10 +202,8 @@ def test_the_noise_covers_every_pass_of_a_round(repeat):
 @pytest.mark.parametrize(
     ("repeat", "reason"),
     [
-        (repeat_with_one_key, "same noise"),
-        (repeat_in_scan_with_one_key, "same noise"),
-        (train_with_a_constant_key, "same noise"),
-        (repeat_while, "unknown length"),
+        (repeat_in_scan, "scan, which can repeat the noise; .* in a Python loop"),
+        (repeat_while, "while"),
         (repeat_in_vmap, "vmap"),
     ],
 )

@@ -8,6 +8,8 @@ from ddjax.storage.migration.runs import upgrade_config
 
 OWN_MODEL = {"flags": {"algorithm": "fedavg", "models": "Net"}, "objects": "Net:0", "revision": 7}
 OWN_DATA = {"flags": {"dataset": "clients"}, "revision": 8, "defaults_of": "0.8"}
+PRIVATE = {"flags": {"algorithm": "fedavg", "epsilon": 2.0}, "revision": 15}
+OWN_PRIVATE = {"flags": {"algorithm": "mine", "epsilon": 2.0}, "objects": "mine:0", "revision": 15}
 VIEWS = {"flags": {"feature_views": 2}, "data": {"reference": {"bytes_to_distribute": 9}}, "revision": 12}
 
 
@@ -29,6 +31,10 @@ VIEWS = {"flags": {"feature_views": 2}, "data": {"reference": {"bytes_to_distrib
         ({"flags": {"algorithm": "dsgd", "weight_decay": 0.1}, "revision": 1}, "run", ""),
         ({"flags": {"algorithm": "dsgd", "weight_decay": 0.1}, "revision": 1}, "study", "objective"),
         ({"flags": {"algorithm": "fedavg", "client_epsilon": 2.0}}, "sweep", "shared their noise"),
+        (PRIVATE | {"prng": {"jax_default_prng_impl": "unsafe_rbg"}}, "run", "unsafe_rbg"),
+        (PRIVATE | {"prng": {"jax_default_prng_impl": "threefry2x32"}}, "run", ""),
+        (OWN_PRIVATE, "run", "must not be published"),
+        (OWN_PRIVATE | {"revision": 16}, "run", ""),
     ],
 )
 def test_a_correction_follows_from_what_a_run_used(record, job, words):
