@@ -240,8 +240,12 @@ def test_dp_sgd_clips_the_gradients_of_an_own_loss_without_the_frozen_layer():
     x = np.asarray(built.problem.x)
     tags = y.view(np.uint8)[:, :3]
     noiseless = ddjax.types.Protection(1.0, 0.0, 0.05, 1.0)
-    sample = ddjax.learning.dp_sgd.Sample(jax.random.key(0), (x, y, jnp.ones(18)), 18.0, noiseless)
-    gradient, _ = jax.jit(lambda params: learner.gradient(jax.random.key(0), params, sample))(params)
+
+    def differentiate(params):
+        sample = ddjax.learning.dp_sgd.Sample(jax.random.key(0), (x, y, jnp.ones(18)), 18.0, noiseless)
+        return learner.gradient(jax.random.key(0), params, sample)[0]
+
+    gradient = jax.jit(differentiate)(params)
 
     def clipped(x, tags):
         single = jax.grad(lambda p: optax.sigmoid_binary_cross_entropy(learner.outputs(p, x[None]), tags).mean())(
