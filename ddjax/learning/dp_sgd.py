@@ -89,11 +89,11 @@ class Clipped(NamedTuple):
 
 
 class NoiseStream(NamedTuple):
-    """The `device` of a row in a stack, the number of the `copy` among that device's rows, and their `count`."""
+    """A row of a stack, which is the `copy` with this number among the `copies` of its `device`."""
 
     device: jax.Array
     copy: jax.Array
-    count: jax.Array
+    copies: jax.Array
 
 
 def list_noise_streams(ids: jax.Array | slice, size: int) -> NoiseStream:
@@ -123,7 +123,7 @@ def make_poisson_sampler(
     """
     n_max = indices.shape[0]
     places = jnp.arange(min(n_max, protection.capacity or n_max))
-    protection = protection._replace(noise_multiplier=protection.noise_multiplier * jnp.sqrt(stream.count))
+    protection = protection._replace(noise_multiplier=protection.noise_multiplier * jnp.sqrt(stream.copies))
     device_key = jax.random.fold_in(key, stream.device)
 
     def sample(number: jax.Array) -> Sample:

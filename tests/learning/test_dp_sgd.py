@@ -128,11 +128,11 @@ def test_an_example_without_a_finite_gradient_counts_as_zero(model):
     assert all(leaf.any() for leaf in jax.tree.leaves(expected))
 
 
-def draw_samples(copy, count, capacity):
+def draw_samples(copy, copies, capacity):
     """Return the inputs and the weights of 2,000 samples of 20 examples, each of which is drawn with chance 1/4."""
     x = jnp.arange(20)
     protection = Protection(0.25, 1.0, 1.0, 1.0, Capacity(capacity))
-    sample = make_poisson_sampler(jax.random.key(0), NoiseStream(0, copy, count), x, x, x, 20, protection)
+    sample = make_poisson_sampler(jax.random.key(0), NoiseStream(0, copy, copies), x, x, x, 20, protection)
     return jax.jit(jax.vmap(lambda number: sample(number)._examples[1:]))(jnp.arange(2000))
 
 
