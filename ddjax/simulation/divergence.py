@@ -10,6 +10,7 @@ import numpy as np
 from ddjax.backend.offsets import Offsets, sum_by_device
 from ddjax.backend.purposes import tracing_for
 from ddjax.learning import CLASSIFICATION, infer_task
+from ddjax.learning.sealing import is_private
 from ddjax.types import Algorithm, Info, Problem, working_dtype
 
 # A device is a suspect if its smoothed private loss is more than this many times the loss at the start.
@@ -27,6 +28,7 @@ class DivergenceMonitor(NamedTuple):
     device's initial model on a sample of all devices' private examples. The second is the loss of a trivial prediction
     (uniform probabilities, or zeros in regression) on the device's own examples. Neither loss depends on the length of
     a run, or on where the run is interrupted. With a user's loss, only a loss that is not finite counts as divergence.
+    Under differential privacy, the private losses have no noise, and do not count at all.
 
     One odd example can make a suspect of a device with few examples. The loop over rounds therefore pauses, and `judge`
     decides by the suspect's model.
@@ -92,14 +94,15 @@ def _compute_losses(algorithm: Algorithm, state: Any, problem: Problem, rows: ja
     return jax.vmap(task.loss, (0, None))(outputs, problem.y[rows]), s.shape[-1]
 
 
-def _has_own_loss(algorithm: Algorithm) -> bool:
+def _is_unmonitored(algorithm: Algorithm, problem: Problem) -> bool:
+    """Return whether the losses are private, or a user's, which may be negative or start near 0."""
     population = algorithm.extras.get("population")
-    return bool(population and population.groups[0].learner.has_own_loss)
+    return bool(population and population.groups[0].learner.has_own_loss) or is_private(algorithm, problem)
 
 
 def measure_typical_losses(algorithm: Algorithm, state: Any, problem: Problem, rows: jax.Array) -> jax.Array:
     """Return the mean loss `[N]` of each device's model on the `rows` of `sample_private_rows`, without odd ones."""
-    if _has_own_loss(algorithm):
+    if _is_unmonitored(algorithm, problem):
         return jnp.zeros(len(problem.private_counts))
     losses, _ = _compute_losses(algorithm, state, problem, rows)
     return jnp.sort(losses)[:, :-_ODD_EXAMPLES].mean(1)
@@ -108,7 +111,7 @@ def measure_typical_losses(algorithm: Algorithm, state: Any, problem: Problem, r
 def init_divergence_monitor(algorithm: Algorithm, state: Any, problem: Problem, rows: jax.Array) -> DivergenceMonitor:
     """Initialize the divergence monitor before the first round; `rows` come from `sample_private_rows`."""
     dtype = working_dtype()
-    if _has_own_loss(algorithm):  # such a loss may be negative, or start near 0
+    if _is_unmonitored(algorithm, problem):
         start = jnp.full(len(problem.private_counts), jnp.inf, dtype)
         return DivergenceMonitor(jnp.zeros_like(start), start)
     losses, outputs = _compute_losses(algorithm, state, problem, rows)

@@ -14,10 +14,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from ddjax.learning.sealing import seal_problem
+from ddjax.backend.keys import convert_to_threefry
+from ddjax.learning.sealing import is_private, seal_problem
 from ddjax.simulation.timing import Timing
 from ddjax.simulation.totals import Totals
-from ddjax.types import Algorithm, Info, Problem, Traffic
+from ddjax.types import INVALID_TARGETS, Algorithm, Info, Problem, Traffic
 
 _NOISE_STREAM = 2**32 - 1  # the number of no round
 
@@ -51,7 +52,20 @@ def call_init(algorithm: Algorithm, key: jax.Array, problem: Problem) -> Any:
 
 def call_round(algorithm: Algorithm, key: jax.Array, state: Any, problem: Problem, noise_key: Any) -> tuple[Any, Info]:
     """Run a round with the results of `make_round_keys`."""
-    return algorithm.round(key, state, seal_problem(problem, noise_key))
+    after, info = algorithm.round(key, state, seal_problem(problem, noise_key))
+    if noise_key is not None:  # an algorithm that repeated a number would repeat its noise, in steps that nobody counts
+        after = replace_round(after, state.round + 1)
+    return after, _drop_infinite_losses(info, problem) if is_private(algorithm, problem) else info
+
+
+def _drop_infinite_losses(info: Info, problem: Problem) -> Info:
+    """Count the losses that depend on private examples as 0 where they are not finite, so that they end no run."""
+    is_finite = jnp.isfinite(info.loss + info.distillation_loss)
+    has_invalid_targets = info.distillation_loss == INVALID_TARGETS
+    info = info._replace(loss=jnp.where(is_finite | has_invalid_targets, info.loss, 0))
+    if problem.protection is not None:  # the distillation loss depends only on public data and on models with noise
+        return info
+    return info._replace(distillation_loss=jnp.where(is_finite, info.distillation_loss, 0))
 
 
 def make_round_keys(key: jax.Array, round: Any, problem: Problem) -> tuple[jax.Array, jax.Array | None]:
@@ -63,7 +77,9 @@ def make_round_keys(key: jax.Array, round: Any, problem: Problem) -> tuple[jax.A
 
 
 def _make_noise_key(key: jax.Array, round: Any, problem: Problem) -> jax.Array | None:
-    return None if problem.protection is None else jax.random.fold_in(jax.random.fold_in(key, _NOISE_STREAM), round)
+    if problem.protection is None:
+        return None
+    return jax.random.fold_in(jax.random.fold_in(convert_to_threefry(key), _NOISE_STREAM), round)
 
 
 def make_step(round: Callable[..., tuple[Any, Info]], message_bytes: Traffic) -> Callable[..., tuple[Any, Totals]]:

@@ -26,6 +26,7 @@ from ddjax.errors import InputError
 from ddjax.simulation import memory
 from ddjax.simulation.checkpoint import Checkpoints
 from ddjax.simulation.metrics import evaluate_devices
+from ddjax.simulation.simulation import open_core
 from ddjax.simulation.totals import Totals
 
 KEY = jax.random.key(11)
@@ -374,3 +375,13 @@ def test_memory_is_counted_from_shapes(simulation):
     # At its peak a round holds at least the soft decisions it mixes and their mixture.
     assert peak > least + 2 * 6 * 5 * CLASSES * 4
     assert memory.available_run_memory() > peak
+
+
+def test_a_private_loss_that_is_not_finite_ends_no_private_run(scripted):
+    def make(script):
+        algorithm = open_core(scripted).source(script)
+        return algorithm._replace(extras={**algorithm.extras, "has_client_privacy": True})
+
+    private = ddjax.Simulation(make, small_problem(), hyperparameters=scripted.hyperparameters)
+    run = ddjax.iterate(with_losses(private, [1, np.nan, np.inf, 1e9]), key=KEY, rounds=8, eval_every=8)
+    assert [evaluation.round for _, evaluation in run] == [0, 8]

@@ -891,4 +891,15 @@ _CORRECTIONS = (
         "if its devices share examples, some were both held out and trained on",
         lambda run: (run["private_test"] or run["new_devices"]) and _may_share_examples(run),
     ),
+    Correction(
+        16,
+        "if its algorithm trains twice with equal keys, lists a device twice or differentiates a private step, its "
+        "privacy guarantee does not hold, and its models must not be published",
+        lambda run: run["epsilon"] and run.has_own("algorithm", ALGORITHMS),
+    ),
+    Correction(
+        16,
+        "with the random generator unsafe_rbg, devices shared their noise, so its models must not be published",
+        lambda run: run["epsilon"] and run.config.get("prng", {}).get("jax_default_prng_impl") == "unsafe_rbg",
+    ),
 )
