@@ -50,7 +50,7 @@ class Problem(NamedTuple):
       y: `[M]` labels, integers in `[0, K)`, or `[M, K]` floating-point regression targets.
       private_indices: `[N, n_max]`; row `n` lists the indices into `x` of the examples of device `n`, followed by
         padding. If a few devices have far more examples than the others, this is a `backend.offsets.Offsets`, which
-        can be used like the array, but takes no memory for the padding.
+        takes no memory for the padding. It indexes `x` and `y`; to index other arrays, convert it with `jnp.asarray`.
       private_counts: `[N]` number of examples that each device holds, which may differ between devices. The remaining
         entries of `private_indices` are padding.
       reference: `[R, …]` inputs of the reference set, also known as the public or proxy dataset.

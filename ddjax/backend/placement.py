@@ -162,6 +162,8 @@ def place_problem(problem: Problem, mesh: Mesh, groups: Sequence[int]) -> Proble
             public[name] = as_flat_examples(examples[0]), *examples[1:]
     if mesh.size == 1:
         public["x"] = as_flat_examples(problem.x)
+        if isinstance(problem.private_indices, Offsets):  # with which JAX cannot index a plain array
+            public["y"] = as_flat_examples(problem.y)
         return sharding.place_on_mesh(problem._replace(**public), replicated)
     holdings = problem.private_indices, problem.private_counts
     layout = assign_rows_to_shards(*holdings, mesh.size, tuple(groups), len(problem.x))

@@ -9,6 +9,7 @@ from testlib.tiny_runs import base_settings, distinct_algorithms
 
 import ddjax
 from ddjax.backend import offsets
+from ddjax.backend.placement import as_flat_examples
 from ddjax.experiments import build
 
 
@@ -43,7 +44,7 @@ CASES += [
 
 
 @pytest.mark.usefixtures("fresh_programs")
-@pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=FEATURES), ids=str)
+@pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=FEATURES))
 def test_offsets_give_the_numbers_of_a_table(case, monkeypatch):
     settings = base_settings(**case, partition="quantity", host_devices=1)
     expected = build(**settings).run()[-1]
@@ -64,6 +65,6 @@ def test_offsets_can_be_used_like_their_table():
     for index in (1, picked, np.s_[1:], np.s_[:, 0], np.s_[:, :2], np.s_[2, :2], (picked, picked), table > 2, (2, -2)):
         np.testing.assert_array_equal(rows[index], table[index])
     np.testing.assert_array_equal([*rows], table)
-    np.testing.assert_array_equal((10 * jnp.arange(6))[rows], 10 * table)
+    np.testing.assert_array_equal(as_flat_examples(10 * jnp.arange(6))[rows], 10 * table)
     np.testing.assert_array_equal(jax.vmap(lambda row: row[1] + row.sum())(rows), table[:, 1] + table.sum(1))
     np.testing.assert_array_equal(offsets.sum_by_device(jnp.arange(8.0), rows), [3, 3, 9])

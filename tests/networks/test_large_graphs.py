@@ -6,6 +6,7 @@ import pytest
 from testlib.samples import sample
 from testlib.small import jit
 
+import ddjax
 from ddjax.experiments import build
 from ddjax.learning import round_keys
 from ddjax.networks import build_topology, redrawn
@@ -20,8 +21,18 @@ MAIN = [
     {"topology": "fresh_random_regular:3", "participation": 0.7, "message_loss": 0.2},
     {"topology": "ring", "parameters_every": 1, **MIXED},
 ]
+
+
+@ddjax.method
+def mixes_with_half(state, net, *, learning_rate):
+    mask = jax.random.bernoulli(net.key(), 0.5, (len(state.x),))
+    x = state.x - learning_rate * net.gradient(state.x)
+    return {"x": net.cond(state.round % 2 == 0, lambda: net.mix(x), lambda: net.mix(x, mask=mask))}
+
+
 CASES = [
     *MAIN,
+    {"topology": "complete", "algorithm": mixes_with_half, "clock": ""},
     {"topology": "complete", "message_loss": 0.2},
     {"topology": "complete", "churn": "3:2"},
     {"topology": "complete", "parameters_every": 2, **MIXED},
@@ -43,7 +54,7 @@ def train(settings):
     return evaluation, sorted(tuple(row.values()) for row in links), experiment.facts["digest"]
 
 
-@pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=MAIN, part="training"), ids=str)
+@pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=MAIN, part="training"))
 def test_a_run_equals_that_on_the_dense_matrix(case):
     found, found_links, found_digest = train(case)
     expected, links, digest = train(case | {"mixing_product": "dense"})

@@ -134,6 +134,7 @@ class Outline(NamedTuple):
       messages: the record of each kind of message.
       plan: what its operations must know in advance.
       inferred: the broadcasts that are counted although the method does not call them.
+      masks_links: whether it uses only some links, so that the receivers of a device get different numbers of messages.
     """
 
     variables: dict[str, Any]
@@ -141,6 +142,7 @@ class Outline(NamedTuple):
     messages: dict[Kind, Message]
     plan: Plan
     inferred: list[InferredBroadcast]
+    masks_links: bool
 
 
 def find_outline(algorithm: Algorithm, problem: Problem) -> Outline | None:
@@ -196,7 +198,7 @@ def build_method(
         network = problem.network.at_round(keys.graph, state.round)
         x = flatten_stacked(trained(devices.params))
         unsent = {
-            "peer": 0 * network.sent.links(),
+            "peer": 0 * (network.sent.links() if outline.masks_links else network.sent.broadcasts()),
             "up": jnp.zeros(size, jnp.int32),
             "down": jnp.zeros(size, jnp.int32),
         }
@@ -329,7 +331,7 @@ def run_dry(
         kind = "down", message.content + _IMPLICIT
         net.messages[kind] = message._replace(content=kind[1])
         plan.implicit.setdefault(scope, []).append(kind)
-    return Outline(first, frozenset(net.used), net.messages, plan, inferred)
+    return Outline(first, frozenset(net.used), net.messages, plan, inferred, net.masks_links)
 
 
 def _check_dataflow(method: Method, graph: Graph, shape: tuple[int, int]) -> list[InferredBroadcast]:

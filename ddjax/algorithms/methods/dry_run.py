@@ -27,6 +27,7 @@ class DryRun(Operations):
       used: which of the operations that have settings were called.
       flow: marks of what the server receives, and of what the devices need.
       has_read_omega: whether the method has read `omega`.
+      masks_links: whether it has passed a `mask` to `mix`.
       by_device: `Plan.by_device`, as the operations that have sent the compressed arrays show it.
     """
 
@@ -57,6 +58,7 @@ class DryRun(Operations):
         self.used: set[str] = set()
         self.flow = Dataflow()
         self.has_read_omega = False
+        self.masks_links = False
         self.by_device: dict[tuple[Scope, int], bool] = {}
         self._sent: list[jax.Array] = []
         self._masks: dict[int, tuple[Any, Any]] = {}  # id of an argument → that argument, and its checked mask
@@ -84,6 +86,11 @@ class DryRun(Operations):
         if compressor is None:
             self.used.add("compress")
         return super().compress(x, compressor)
+
+    def mix(self, x: Any, *arrays: Any, mask: Any = None, senders: Any = None) -> Any:
+        """Note whether a mask selects links."""
+        self.masks_links |= mask is not None
+        return super().mix(x, *arrays, mask=mask, senders=senders)
 
     def upload(self, x: Any, *arrays: Any, **options: Any) -> Any:
         """Mark the flow."""

@@ -63,7 +63,6 @@ class ProtocolOperations(MessageOperations):
       devices: the present `params` and `optimizer` state, stacked for each architecture; you may assign to it.
       participants: Booleans `[N]`, the devices that the server reaches in this round.
       population: the learners of the devices.
-      problem: the data of all devices; under differential privacy, its private arrays have only shapes.
     """
 
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem):
@@ -80,12 +79,12 @@ class ProtocolOperations(MessageOperations):
     def reference(self) -> Any:
         """The round's reference examples `[b, …]`; `None` without a reference set."""
         self._has_read_reference = True
-        return self._draw(self.problem.reference)
+        return self._draw(self._problem.reference)
 
     @property
     def reference_labels(self) -> Any:
         """The targets of the round's reference examples, if the protocol asks for them; otherwise `None`."""
-        return self._draw(self.problem.reference_labels)
+        return self._draw(self._problem.reference_labels)
 
     @property
     def server_params(self) -> PyTree:
@@ -213,7 +212,7 @@ class ProtocolOperations(MessageOperations):
         count = self._setup.reference_batch_size
         if not count or examples is None:
             return None
-        return draw_reference(self._keys.reference, self.problem._replace(reference=examples), count)
+        return draw_reference(self._keys.reference, self._problem._replace(reference=examples), count)
 
     def _select_models(self, server: bool = False, second: bool = False) -> tuple[Population, Devices]:
         if server and second:
@@ -241,7 +240,7 @@ class ProtocolOperations(MessageOperations):
             self.devices = models
 
     def _count_outputs(self) -> int:
-        return self._setup.population.outputs_count(self.problem)
+        return self._setup.population.outputs_count(self._problem)
 
     def _note_work(self, work: Work, amounts: Any = 1.0) -> None:
         """Note what the devices compute; `amounts` `[N]` are their steps, or their shares of the examples."""
@@ -257,7 +256,7 @@ class ProtocolOperations(MessageOperations):
         return self.reference if x is None else x
 
     def _measure_features(self, population: Population) -> int:
-        widths = {feature_width(group.learner, self.problem, "net.predict") for group in population.groups}
+        widths = {feature_width(group.learner, self._problem, "net.predict") for group in population.groups}
         if len(widths) > 1:
             raise InputError(f"the features have the widths {sorted(widths)}; call net.predict with each `group`")
         return widths.pop()
@@ -285,7 +284,7 @@ class ProtocolOperations(MessageOperations):
 
     def _train(self, population: Population, **options: Any) -> PyTree:
         devices = self._get_models(population)
-        options |= {"key": self._choose_key("train"), "round": self._round, "problem": self.problem}
+        options |= {"key": self._choose_key("train"), "round": self._round, "problem": self._problem}
         devices, phase = self._run_training(population, devices=devices, **options)
         self._set_models(population, devices)
         return phase.collected
@@ -301,7 +300,7 @@ class ProtocolOperations(MessageOperations):
         self._update(gradients=self._ledger.gradients + steps, loss=self._ledger.loss + loss)
 
     def _distill(self, population: Population, x: Any, targets: Any, loss: Compare, epochs: int, active: Any) -> None:
-        arguments = self._choose_key("mix"), self._round, self._get_models(population), self.problem
+        arguments = self._choose_key("mix"), self._round, self._get_models(population), self._problem
         models, mean_loss = distill_on_reference(population, *arguments, x, targets, loss, epochs, active)
         self._set_models(population, models)
         if population is not self._setup.server:

@@ -12,6 +12,7 @@ from ddjax.algorithms.consensus.gathering import check_gathering, deliver
 from ddjax.algorithms.messages.ledger import Kind, TraceGuard, as_traffic, normalize_weights, open_ledger
 from ddjax.algorithms.protocols.setup import Setup
 from ddjax.algorithms.protocols.stages import Transfer, Work
+from ddjax.backend.offsets import Offsets
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys
 from ddjax.mixing.base import renew_rows
@@ -53,7 +54,7 @@ class MessageOperations:
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem):
         size = setup.population.size
         self.devices: tuple[Device, ...] = state.devices
-        self.problem = problem
+        self._problem = problem
         self._network = problem.network.at_round(keys.graph, state.round)
         self._reached = self._network.reached
         self.participants = jnp.ones(size, bool) if self._reached is None else jnp.copy(self._reached)
@@ -70,6 +71,14 @@ class MessageOperations:
         self._has_read_reference = False
         self._operations: list[tuple[Work | Transfer, Any]] = []  # each with its entry of `Info.operations`
         self._guard = TraceGuard("its `mask`")
+
+    @property
+    def problem(self) -> Problem:
+        """The data of all devices; under differential privacy, its private arrays have only shapes."""
+        indices = self._problem.private_indices
+        if self._setup.needs_checks and isinstance(indices, Offsets):  # a user may index any array with them
+            return self._problem._replace(private_indices=jnp.asarray(indices))
+        return self._problem
 
     def key(self) -> jax.Array:
         """Return a new key for `jax.random`."""
@@ -236,14 +245,14 @@ class MessageOperations:
             return replace_layer(mixer, "compression", lambda layer: layer.inner)
 
         def fit(layer: Any) -> Mixer:
-            return layer.wrap(layer.inner, self._setup.fit_to_outputs(layer.arguments[0], self.problem))
+            return layer.wrap(layer.inner, self._setup.fit_to_outputs(layer.arguments[0], self._problem))
 
         return adapt_compression(replace_layer(mixer, "compression", fit), keeps_mean=False)
 
     def _are_examples_fresh(self, x: PyTree) -> bool:
         """Return whether `x` has a row for each of the round's reference examples, which change between rounds."""
         count = self._setup.reference_batch_size
-        is_drawn = self._has_read_reference and count < self.problem.reference.shape[0]
+        is_drawn = self._has_read_reference and count < self._problem.reference.shape[0]
         return is_drawn and all(leaf.shape[1:2] == (count,) for leaf in jax.tree.leaves(x))
 
     def _make_initializer(self, mixer: Mixer, x: PyTree, leading: int) -> Initializer:
@@ -320,7 +329,7 @@ class MessageOperations:
     def _encode(self, direction: str, x: PyTree, rows: Any = None, **options: Any) -> tuple[PyTree, Price]:
         setup = self._setup
         compressor = self._choose_compressor(direction, x)
-        compressor = compressor and setup.fit_to_outputs(compressor, self.problem)
+        compressor = compressor and setup.fit_to_outputs(compressor, self._problem)
         key = self.key() if compressor and not setup.shares_key else self._keys.mix
         defaults: dict[str, Any] = {"shares_key": setup.shares_key}
         if setup.needs_checks:  # each message of a built-in protocol is of one kind
@@ -337,7 +346,7 @@ class MessageOperations:
 
     def _encode_with_feedback(self, x: PyTree, arrived: Any) -> tuple[PyTree, Price]:
         setup = self._setup
-        compressor = setup.fit_to_outputs(require_contraction(setup.compressor), self.problem)
+        compressor = setup.fit_to_outputs(require_contraction(setup.compressor), self._problem)
         shapes = jax.tree.map(lambda leaf: leaf.update(dtype=working_dtype()), select_floats(tree_shapes(x)))
         before = self._recall(lambda devices: MixerState(rest=_make_zeros(shapes))).rest
         decoded, after, price = encode_with_feedback(compressor, self.key(), x, before, is_model=setup.is_model)

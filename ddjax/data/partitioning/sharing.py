@@ -43,17 +43,17 @@ class Holdings:
 
     def check_examples_apart(self, feature: str) -> None:
         """Raise `InputError` unless each example occurs once; the error names the `feature` that needs this."""
-        if repeated := np.count_nonzero(self._draws > 1):
+        if repeated := _count(self._draws > 1):
             raise InputError(
                 f"the devices hold {format_count(repeated, 'example')} more than once, up to {self._draws.max():,} "
                 f"times, but {feature} needs distinct examples; use a partition without overlap"
             )
         if self._copies is not None:
-            self._check_copies(np.count_nonzero(self._copies != np.arange(len(self._copies))), feature)
+            self._check_copies(_count(self._copies != np.arange(len(self._copies))), feature)
 
     def check_devices_apart(self, feature: str) -> None:
         """Raise `InputError` if an example or an owner is on several devices."""
-        if shared := np.count_nonzero(_mark_scattered(self._rows, self._devices)):
+        if shared := _count(_mark_scattered(self._rows, self._devices)):
             raise InputError(
                 f"several devices share {format_count(shared, 'example')}, but {feature} protects one device at a "
                 "time; use a partition without overlap"
@@ -62,7 +62,7 @@ class Holdings:
             places = np.arange(len(self._copies)) + len(self._parts)  # a row that no device holds may be public
             places[self._rows] = self._devices
             is_scattered = _mark_scattered(self._copies, places)[self._copies]
-            self._check_copies(np.count_nonzero(is_scattered & (self._copies != np.arange(len(places)))), feature)
+            self._check_copies(_count(is_scattered & (self._copies != np.arange(len(places)))), feature)
         if self._dataset.owners and self._dataset.owner is not None:
             self._check_owners(np.asarray(self._dataset.owner)[self._rows], feature)
 
@@ -76,7 +76,7 @@ class Holdings:
 
     def _check_owners(self, owner: np.ndarray, feature: str) -> None:
         is_named = owner >= 0
-        if split := np.count_nonzero(_mark_scattered(owner[is_named], self._devices[is_named])):
+        if split := _count(_mark_scattered(owner[is_named], self._devices[is_named])):
             owners = len(self._dataset.owners)
             raise InputError(
                 f"{split:,} of the {owners:,} owners have examples on several devices, but {feature} protects one "
@@ -89,3 +89,7 @@ def _mark_scattered(items: np.ndarray, places: np.ndarray) -> np.ndarray:
     any_place = np.zeros(items.max(initial=0) + 1, places.dtype)
     any_place[items] = places
     return np.bincount(items[places != any_place[items]], minlength=len(any_place)) > 0
+
+
+def _count(mask: np.ndarray) -> int:
+    return int(mask.sum())
