@@ -46,7 +46,7 @@ CASES += [
 @pytest.mark.usefixtures("fresh_programs")
 @pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=FEATURES))
 def test_offsets_give_the_numbers_of_a_table(case, monkeypatch):
-    settings = base_settings(**case, partition="quantity", host_devices=1)
+    settings = base_settings(str(case["algorithm"]), partition="quantity", host_devices=1) | case
     expected = build(**settings).run()[-1]
     monkeypatch.setattr(offsets, "_SMALL_TABLE", 0)
     monkeypatch.setattr(offsets, "_MOST_PADDING", 0)

@@ -24,10 +24,10 @@ MAIN = [
 
 
 @ddjax.method
-def mixes_with_half(state, net, *, learning_rate):
+def mixes_with_half(state, net, step_size):
     mask = jax.random.bernoulli(net.key(), 0.5, (len(state.x),))
-    x = state.x - learning_rate * net.gradient(state.x)
-    return {"x": net.cond(state.round % 2 == 0, lambda: net.mix(x), lambda: net.mix(x, mask=mask))}
+    x = state.x - step_size * net.grad(state.x)
+    return {"x": net.cond(jax.random.bernoulli(net.key()), lambda: net.mix(x), lambda: net.mix(x, mask=mask))}
 
 
 CASES = [
