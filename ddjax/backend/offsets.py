@@ -10,8 +10,8 @@ import numpy as np
 from ddjax.backend.array_view import ArrayView
 from ddjax.backend.sharding import to_host
 
-# A table with padding is kept unless it has more than so many entries, and so many per example.
-_SMALL_TABLE, _MOST_PADDING = 2**20, 4
+_SMALL_TABLE = 2**20  # entries up to which a table with padding is always kept
+_MOST_PADDING = 4  # entries per example up to which a larger one is kept
 
 
 @jax.tree_util.register_dataclass

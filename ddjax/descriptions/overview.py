@@ -15,7 +15,7 @@ from ddjax.backend.sharding import to_host
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
-from ddjax.data.partitioning.partitions import describe_partition
+from ddjax.data.partitioning.partitions import describe_partition, index_file
 from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.descriptions import customization, privacy
 from ddjax.descriptions.messages import fault_lines, message_lines
@@ -92,7 +92,7 @@ def describe_experiment(experiment: Experiment, present: Collection[str] = ()) -
         graph = experiment.topology
         gap = graph.spectral_gap
         yield (
-            f"  graph      {graph.name}, {graph.directed_edges:,.6g} directed links, "
+            f"  graph      {graph.name}, {round(graph.directed_edges, 2):,.15g} directed links, "
             f"spectral gap {'unknown' if gap is None else format(gap, '.3g')}, mixing weights {graph.weights}"
         )
     for line in describe_graph_notes(experiment):
@@ -265,8 +265,8 @@ def data_lines(experiment: Experiment) -> list[str]:
         draws = examples["private_draws"]
         distinct = examples["private_distinct"]
         lines.append(
-            f"overlap    {draws:,} draws of {distinct:,} different examples; each was drawn {draws / distinct:,.1f} "
-            "times on average"
+            f"overlap    the devices hold {draws:,} examples, of which {distinct:,} are different; each is held "
+            f"{draws / distinct:,.1f} times on average"
         )
     if owners:
         lines.append(f"owners     {_describe_owners(owners)}")
@@ -291,6 +291,7 @@ def data_lines(experiment: Experiment) -> list[str]:
     withheld = examples["reference"] and reference["source"] == "the training data" and not settings.examples_per_device
     if (
         withheld
+        and not index_file(settings.partition)  # no device would get the examples that the file does not list
         and settings.evaluate_on != "training"
         and not (settings.audit or learns_from_reference(experiment.record.entry))
         and not experiment.simulation.reads_reference()

@@ -168,7 +168,7 @@ class SparseErdosRenyi(Redrawn):
     """The graphs of `ErdosRenyi`, drawn in time proportional to their links; a key gives another graph than there.
 
     Each device draws the geometric gaps between its neighbours among the next `N / 2` devices (Batagelj and Brandes,
-    Physical Review E 2005). The arrays have room for all links, except with a probability below 10⁻¹¹ per round.
+    Physical Review E 2005). The arrays can hold all links, except with a probability below 10⁻¹¹ per round.
 
     Attributes:
       probability: probability `p` of a link, below 1.

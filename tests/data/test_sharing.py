@@ -45,7 +45,7 @@ def sharing(request, tmp_path, monkeypatch):
 @pytest.mark.parametrize("feature", [{"privacy": "example"}, {"privacy": "client"}, {"audit": True}], ids=str)
 def test_a_guarantee_or_an_audit_refuses_shared_examples(sharing, feature):
     dataset, options = sharing(4)
-    with pytest.raises(ddjax.InputError, match=r"use a partition without overlap|remove the copies"):
+    with pytest.raises(ddjax.InputError, match=r"uses each example once|remove the copies"):
         prepare_problem(dataset, RING, **options, **feature)
 
 

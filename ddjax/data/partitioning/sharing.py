@@ -46,7 +46,7 @@ class Holdings:
         if repeated := _count(self._draws > 1):
             raise InputError(
                 f"the devices hold {format_count(repeated, 'example')} more than once, up to {self._draws.max():,} "
-                f"times, but {feature} needs distinct examples; use a partition without overlap"
+                f"times, but {feature} needs distinct examples; give a --partition that uses each example once"
             )
         if self._copies is not None:
             self._check_copies(_count(self._copies != np.arange(len(self._copies))), feature)
@@ -56,7 +56,7 @@ class Holdings:
         if shared := _count(_mark_scattered(self._rows, self._devices)):
             raise InputError(
                 f"several devices share {format_count(shared, 'example')}, but {feature} protects one device at a "
-                "time; use a partition without overlap"
+                "time; give a --partition that uses each example once"
             )
         if self._copies is not None:
             places = np.arange(len(self._copies)) + len(self._parts)  # a row that no device holds may be public
@@ -80,7 +80,7 @@ class Holdings:
             owners = len(self._dataset.owners)
             raise InputError(
                 f"{split:,} of the {owners:,} owners have examples on several devices, but {feature} protects one "
-                f"device at a time; use --partition=natural with at most {owners:,} devices"
+                f"device at a time; use --partition=natural with --devices={owners} or fewer"
             )
 
 
