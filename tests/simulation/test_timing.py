@@ -3,6 +3,7 @@
 import dataclasses
 import heapq
 import itertools
+import types
 from collections import defaultdict
 
 import jax
@@ -109,7 +110,8 @@ def test_times_and_energy_are_those_of_a_loop_over_events(number, absent):
         random_timing(network, links.shape, number), order=order, digest=rng.uniform(0.5, 2, (devices, 2))
     )
     sizes = SIZES._replace(peer=SIZES.peer | {"lost value": 100}) if "peer" in order else SIZES._replace(peer={})
-    after = jax.jit(lambda totals, info: totals.after(info, timing, sizes))
+    problem = types.SimpleNamespace(network=network)
+    after = jax.jit(lambda totals, info: totals.after(info, jax.random.key(0), 0, problem, timing, sizes))
     zeros, steps, messages, served, joules = np.zeros(devices, np.float32), [], [], [], 0
     totals = Totals(
         None, DivergenceMonitor(zeros + np.inf, zeros), zeros > 0, np.zeros((devices, 2)), np.zeros(devices, int)
@@ -199,7 +201,10 @@ def test_sums_of_a_million_equal_rounds_lose_nothing_to_rounding():
 
     @jax.jit
     def add_up(rounds, info, timing):
-        return jax.lax.fori_loop(0, rounds, lambda _, sums: sums.after(info, timing, simulation.message_bytes), zeros)
+        def add(round, sums):
+            return sums.after(info, jax.random.key(0), round, simulation.problem, timing, simulation.message_bytes)
+
+        return jax.lax.fori_loop(0, rounds, add, zeros)
 
     single, total = (add_up(rounds, info, simulation.timing) for rounds in (1, 10**6))
     np.testing.assert_allclose(total.times, 1e6 * single.times, 1e-6)
