@@ -3,7 +3,7 @@
     python benchmarks/dry_runs.py [FASHION_MNIST]
 
 The argument replaces the dataset `fashion_mnist`, as in `fashion_mnist.npz`. A peak is the resident memory of a whole
-process without a compilation cache, as Linux reports it.
+process that writes checkpoints and has no compilation cache, as Linux reports it.
 """
 
 import os
@@ -48,7 +48,7 @@ UNITS = {"MB": 1e-3, "GB": 1}
 def compare(flags: str, folder: str) -> tuple[float, float]:
     """Return the request and the peak of a sweep, in GB."""
     Path(folder, "net.py").write_text(FLAX_MODEL, "utf-8")
-    command = [sys.executable, "-m", "ddjax", "sweep", "--rounds=2", *flags.split()]
+    command = [sys.executable, "-m", "ddjax", "sweep", "--rounds=2", "--checkpoint_minutes=1e-9", *flags.split()]
     plan = subprocess.run([*command, "--dry_run"], cwd=folder, check=True, stdout=subprocess.PIPE, text=True)
     ((number, unit),) = re.findall(r"request (\d+) (\w+) per process", plan.stdout)
     uncached = os.environ | {"JAX_ENABLE_COMPILATION_CACHE": "false"}

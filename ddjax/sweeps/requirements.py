@@ -23,6 +23,7 @@ _ACCELERATOR_LIBRARIES = 2 * 10**9  # a guess
 _KERNEL_BUFFERS = 15 * 10**6  # per device with convolutions on a CPU
 _BUFFERED_DEVICES = 32  # beyond which these buffers stop growing
 _FRAGMENTATION = 0.4  # of the state; XLA's aligned allocations in loops over devices leave holes in glibc's heap
+_CHECKPOINT_COPIES = 3  # of the state while it is saved or restored: one in NumPy, and two in Orbax and TensorStore
 _DEVICE_RECORDS = 1500  # bytes of a device's counts and rows, as Python objects
 _RUN_FILES = 45_000  # bytes on disk
 _ROW = 1000  # bytes on disk of an evaluation
@@ -41,6 +42,7 @@ class Memory(NamedTuple):
       checkpoint: on disk, for one checkpoint.
       data: of the data of one of its runs.
       compiling: its `Estimate.compiling`, which measures the size of its programs.
+      saving: on the host beyond `host`, while it writes a checkpoint; a signal makes even a short job write one.
     """
 
     process: float
@@ -50,11 +52,12 @@ class Memory(NamedTuple):
     checkpoint: int
     data: float
     compiling: float
+    saving: float = 0
 
     @property
     def limiting(self) -> int:
-        """Bytes on each GPU or TPU or, on a CPU, of a process that executes only this batch."""
-        return round(self.accelerator or self.process + self.host + _PROGRAM * self.compiling)
+        """Bytes on each GPU or TPU or, on a CPU, of a process that trains only this batch, without its programs."""
+        return round(self.accelerator or self.process + self.host)
 
 
 def estimate_memory(batch: RunBatch, estimate: Estimate, compiled_share: float) -> Memory:
@@ -75,11 +78,14 @@ def estimate_memory(batch: RunBatch, estimate: Estimate, compiled_share: float) 
     if not estimate.accelerator_memory:
         buffers = _KERNEL_BUFFERS * min(devices, _BUFFERED_DEVICES) if estimate.calls_kernels else 0
         host = arrays + buffers + _FRAGMENTATION * checkpoint + records + dividing
-        return Memory(process, host, 0, batch.accelerators, checkpoint, data, estimate.compiling)
+        freed = batch.width * compiled_share * temporaries + _FRAGMENTATION * checkpoint
+        saving = max(0, _CHECKPOINT_COPIES * checkpoint - freed)
+        return Memory(process, host, 0, batch.accelerators, checkpoint, data, estimate.compiling, saving)
     share = arrays if estimate.is_spread else arrays / batch.accelerators
     host = data + checkpoint + records + dividing
     process += _ACCELERATOR_LIBRARIES
-    return Memory(process, host, share, batch.accelerators, checkpoint, data, estimate.compiling)
+    saving = (_CHECKPOINT_COPIES - 1) * checkpoint
+    return Memory(process, host, share, batch.accelerators, checkpoint, data, estimate.compiling, saving)
 
 
 def estimate_host_peak(programs: Sequence[Sequence[Memory]], accelerators: int, compilers: int) -> float:
@@ -96,7 +102,7 @@ def estimate_host_peak(programs: Sequence[Sequence[Memory]], accelerators: int, 
     cached_programs = copies[: accelerators * count_cached_programs(accelerators) + 2 * compilers]
     compiled_beside = copies[1 : accelerators + compilers]
     code = _PROGRAM * sum(cached_programs) + _COMPILATION * sum(compiled_beside)
-    return max(batch.process for batch in active) + sum(batch.host for batch in active) + code
+    return max(batch.process for batch in active) + sum(batch.host + batch.saving for batch in active) + code
 
 
 def estimate_cached_data(batches: Iterable[tuple[RunBatch, Memory]]) -> float:
@@ -121,7 +127,7 @@ def choose_request(peak: float) -> int:
 def select_largest(batches: Iterable[Memory], accelerators: int) -> list[Memory]:
     """Return the largest batches that a process with so many accelerators or cores can execute at the same time."""
     active = []
-    for batch in sorted(batches, key=lambda batch: -batch.host):
+    for batch in sorted(batches, key=lambda batch: -batch.host - batch.saving):
         if batch.accelerators <= accelerators:
             active.append(batch)
             accelerators -= batch.accelerators

@@ -27,7 +27,7 @@ def sharing(request, tmp_path, monkeypatch):
     monkeypatch.setitem(PARTITIONS._entries, "independent", PartitionEntry("independent", draw_independently))
 
     def arrange(holders):
-        (tmp_path / "split.json").write_text(json.dumps(PARTS[:holders]))
+        (tmp_path / "split.json").write_text(json.dumps(PARTS[:holders]), "utf-8")
         pool = {"train": (X[:400], Y[:400]), "test": TEST}
         oversampled = np.append(np.arange(300), np.arange(10).repeat(9))
         dataset, options = {
@@ -72,7 +72,7 @@ def test_client_privacy_accepts_copies_within_a_device():
 def test_client_privacy_refuses_an_owner_on_several_devices(owners, partition):
     dataset = load_dataset({"train": [(X[n:400:owners], Y[n:400:owners]) for n in range(owners)], "test": TEST})
     options = {"partition": partition, "reference_source": "none", "standardize": "none", "privacy": "client"}
-    with pytest.raises(ddjax.InputError, match=f"{owners} of the {owners} owners .* at most {owners} devices"):
+    with pytest.raises(ddjax.InputError, match=f"{owners} of the {owners} owners .* --devices={owners} or fewer"):
         prepare_problem(dataset, RING, **options)
 
 

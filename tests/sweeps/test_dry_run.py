@@ -141,6 +141,16 @@ def test_the_peak_grows_with_the_programs_until_the_cache_is_full():
     assert kept == more == 32 * one > 0
 
 
+@pytest.mark.parametrize("hardware", [{}, {"gpus": 1, "gpu_gigabytes": 80}])
+def test_the_peak_has_the_copies_that_writing_a_checkpoint_makes(hardware):
+    """A run with 2.7 GB of state took 11.6 GB while it saved that state, and 4.6 GB while it trained."""
+    settings = SMALL | {"algorithm": "local", "models": "mlp", "optimizer": "adam", "partition": "overlapping_iid"}
+    plan = ddjax.sweep(**settings, devices=5000, examples_per_device=4, dry_run=True, **hardware)
+    state = plan.attrs["checkpoint_bytes"] / 2  # the disk holds two checkpoints
+    assert state > 5e8
+    assert plan.attrs["host_bytes"] > (3 if hardware else 4) * state
+
+
 def test_a_request_leaves_a_margin_but_is_not_doubled_by_rounding():
     for peak in np.geomspace(4e8, 1e12, 500):
         assert 1.25 * peak < requirements.choose_request(peak) < 1.75 * peak
