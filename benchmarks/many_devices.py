@@ -3,7 +3,7 @@
     python benchmarks/many_devices.py [FLAG …]
 
 The flags go to every sweep, as in `--dataset=fashion_mnist.npz`. A peak is the resident memory of a whole process that
-runs two rounds, as Linux reports it. Finished measurements are read from `runs/`.
+runs two rounds and writes a checkpoint, as Linux reports it. Finished measurements are read from `runs/`.
 """
 
 import os
@@ -22,6 +22,7 @@ import ddjax
 COMMON = (
     *("--dataset=fashion_mnist", "--partition=overlapping_dirichlet", "--examples_per_device=50"),
     *("--topology=random_regular:4", "--rounds=2", "--eval_devices=256", "--all_accelerators"),
+    "--checkpoint_minutes=1e-9",
 )
 SIZES = 16, 256, 4096, 16_384, 65_536
 ALGORITHMS = {"dsgd": "D-SGD", "distillation": "Distillation"}
