@@ -3,6 +3,7 @@
 `make_run_function` has a third loop, a `scan` of fixed length. JAX cannot differentiate a `while_loop` in reverse mode.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -82,9 +83,10 @@ def _summarize_rounds(totals: Totals, sizes: Traffic, network: Network) -> dict[
     info = totals.info
     messages = jax.tree.map(lambda low, high: low + float(find_count_limit(low)) * high, info.messages, totals.carried)
     steps = info.steps.astype(float).sum()
+    adders: tuple[Callable, ...] = network.count_messages, jnp.sum, jnp.sum
     sent = [
         add_up(counts[kind].astype(float)) * float(size[kind])
-        for add_up, counts, size in zip((network.count_messages, jnp.sum, jnp.sum), messages, sizes, strict=True)
+        for add_up, counts, size in zip(adders, messages, sizes, strict=True)
         for kind in counts
     ]
     losses = {"loss": info.loss, "distillation_loss": info.distillation_loss}
