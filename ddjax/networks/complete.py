@@ -35,8 +35,8 @@ class MeanMatrices(Sequence[scipy.sparse.csr_array]):
     @functools.cached_property
     def own_weight(self) -> float:
         """The diagonal, rounded as by `metropolis_hastings`."""
-        neighbours = scipy.sparse.csr_array(np.full((1, self.devices - 1), 1 / self.devices))
-        return float(1 - neighbours.sum(1)[0])
+        weights = scipy.sparse.csr_array(np.full((1, self.devices - 1), 1 / self.devices))
+        return float(1 - weights.sum(1)[0])
 
     def iterate_rows(self) -> Iterator[np.ndarray]:
         """Yield the rows `[N]` of the matrix."""

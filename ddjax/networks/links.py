@@ -21,8 +21,8 @@ from ddjax.stacked import expand_like
 # A loop over at most this many slots per device is unrolled, so that XLA fuses its steps into one loop without
 # temporaries. A longer loop becomes a scan over blocks of this many slots.
 _UNROLLED = 32
-# `pad_links` gives a group of its own to this fraction of the devices, and rounds the widths of groups to this step.
-_BUSIEST, _WIDTH_STEP = 1 / 8, 4
+_BUSIEST = 1 / 8  # fraction of the devices to which `pad_links` gives a group of its own
+_WIDTH_STEP = 4  # to which it rounds the widths of groups
 _MOST_GROWTH = 1.5  # of the number of slots, to which the time of a product is proportional
 
 

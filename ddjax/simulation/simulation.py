@@ -43,7 +43,8 @@ from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Info, Problem
 
 ProgramName = Literal["init", "begin", "advance", "measure"]
-_VARIANTS, _VARIANT_BYTES = 3, 2**20
+_VARIANTS = 3
+_VARIANT_BYTES = 2**20
 _EXPANDED_ON_HOST = 2**26  # bytes of a state that the host builds faster than XLA compiles a program for it
 
 
