@@ -64,6 +64,13 @@ def pytest_configure(config):
     jax.config.update("jax_disable_most_optimizations", not config.option.accelerator)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    """Forget what a file of tests registers on import, which would otherwise become a case of other files' tests."""
+    with _restoring_registries():
+        return (yield)
+
+
 def pytest_collection_modifyitems(config, items):
     passed = set(_PASSED.read_text("utf-8").splitlines()) if _PASSED and _PASSED.exists() else set()
     deselect(config, items, lambda item: item.nodeid in passed)
@@ -219,11 +226,17 @@ def launch():
         yield start
 
 
-def _forgetful() -> Iterator[None]:
-    """Undo what is registered meanwhile, as by `--include`, so that tests do not depend on their order."""
+@contextlib.contextmanager
+def _restoring_registries() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for kind in registry._registries:
             patch.setattr(kind, "_entries", dict(kind._entries))
+        yield
+
+
+def _forgetful() -> Iterator[None]:
+    """Undo what is registered meanwhile, as by `--include`, so that tests do not depend on their order."""
+    with _restoring_registries(), pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "path", list(sys.path))  # the folder of an included file stays on it
         patch.setattr(extensions, "_included", dict(extensions._included))
         with mock.patch.dict(parameters.ADDED_SETTINGS):
