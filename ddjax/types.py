@@ -45,6 +45,9 @@ class Problem(NamedTuple):
     Inputs that are dictionaries of arrays, and targets that only a user's loss can read, are packed into rows of
     uint32.
 
+    The problem that a simulation gives to an algorithm lacks `x_test`, `y_test`, `extra_test`, `triggered_test` and
+    `new_devices`; using one of them raises `InputError`. Only `Algorithm.check`, which returns nothing, sees them.
+
     Attributes:
       x: `[M, …]` private inputs of all devices, pooled.
       y: `[M]` labels, integers in `[0, K)`, or `[M, K]` floating-point regression targets.

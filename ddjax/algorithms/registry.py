@@ -67,6 +67,8 @@ TRAITS = {
     "method": "The algorithm is a function of flat arrays; see `ddjax.method`.",
     "protocol": "The algorithm counts its messages where it sends them; see `ddjax.protocol`.",
     "staged": "The simulated time follows the operations in the trace of its protocol.",
+    "mean_model": "If the devices have one architecture, their mean model is scored, and studies measure it.",
+    "reads_inboxes": "It may keep each message that a device receives, so a dense matrix states its largest degree.",
     "server_on_features": "The inputs of the server's model are the features of the devices' models.",
     "server_predicts": "All scores are those of the model that the setting `server_model` names.",
     "penalizes": "The algorithm transforms gradients, so `weight_decay` is a part of them, not of the optimizer.",

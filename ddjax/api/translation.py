@@ -24,7 +24,7 @@ from ddjax.settings.parameters import (
 from ddjax.settings.record import DEFAULTS
 from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
-from ddjax.studies.settings import StudySettings
+from ddjax.studies.settings import StudySettings, check_algorithm
 from ddjax.sweeps.plan import LISTED, SweepSettings, sweep_fields
 
 # A whole command within a message, which keeps its flags; or a flag, whose value ends before punctuation.
@@ -139,6 +139,9 @@ def _check_name(keyword: str, accepted: Mapping[str, Field], algorithm: Any) -> 
     if (name := stored_name(keyword)) in accepted:
         return
     if name in _list_all_fields() and "target_error" in accepted:
+        for spec in algorithm if isinstance(algorithm, list | tuple) else [algorithm]:
+            if isinstance(spec, str) and spec in ALGORITHMS:
+                check_algorithm(spec)  # which would have used the setting
         remedy = "; use ddjax.train" if name == "debug" else ""
         raise InputError(f"{keyword} has no effect on a convergence study{remedy}")
     for function, settings in (("train", Settings), ("sweep", SweepSettings), ("convergence", StudySettings)):

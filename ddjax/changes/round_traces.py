@@ -107,6 +107,6 @@ class RoundTracer(NamedTuple):
         algorithm = self._build(values)
         if isinstance(problem.network, Faulty):
             algorithm = with_faults(algorithm)
-        problem = seal_problem(problem, key)
-        state, info = algorithm.round(key, algorithm.init(key, problem), problem)
+        sealed = seal_problem(problem, key)
+        state, info = algorithm.round(key, algorithm.init(key, sealed), sealed)
         return state, info, algorithm.predict(state, problem.x_test[:1])

@@ -185,6 +185,10 @@ def _describe_algorithm(experiment: Experiment) -> str:
 def _describe_training(experiment: Experiment) -> str:
     """Describe how devices train locally: optimizer, learning rate and its schedule, weight decay, augmentation."""
     settings = experiment.record
+    list_stages = experiment.algorithm.list_stages
+    if list_stages and not any(item.stage in ("steps", "digest") for item in list_stages(experiment.problem)):
+        rate = f"; the learning rate is {experiment.learning_rate:g}" if "learning_rate" in settings.entry.taken else ""
+        return f"no local steps, because the protocol does not call net.train{rate}"
     if has_own_learning_rate(settings.optimizer):
         text = "your Optax optimizer, with its own learning rate"
     elif is_complete_schedule(settings.learning_rate_schedule):

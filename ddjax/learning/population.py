@@ -394,7 +394,7 @@ class Population:
         if call:
             parts = parts._replace(noise_stream=list_noise_streams(ids, len(problem.private_counts)))
         x, y = problem.x, problem.y
-        if isinstance(ids, slice) or not getattr(x, "spread", False):
+        if _are_examples_at_hand(x, ids, len(problem.private_counts)):
             parts = trainer.draw_minibatches(group, key, parts)
         else:  # a selected device may be computed on another shard than the one that holds its examples
             parts, x, y = trainer.draw_and_gather_examples(group, key, parts, x, y)
@@ -463,6 +463,14 @@ class Population:
         if {group.learner.protected for group in self.groups} != {problem.protection is not None}:
             raise InputError("DP-SGD needs both protected learners and a problem from `learning.calibrate_dp_noise`")
         check_targets(problem, self.outputs_count(problem))
+
+
+def _are_examples_at_hand(x: Any, ids: jax.Array | slice, devices: int) -> bool:
+    """Return whether each of the devices `ids` is computed on the shard that holds its examples."""
+    if not getattr(x, "spread", False):
+        return True
+    groups = itertools.starmap(range, itertools.pairwise(itertools.accumulate(x.layout, initial=0)))
+    return isinstance(ids, slice) and range(devices)[ids] in groups
 
 
 def find_training_chunk(population: Population, group: Group) -> int | None:

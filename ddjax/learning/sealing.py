@@ -1,8 +1,8 @@
-"""The problem that an algorithm gets under differential privacy, in which only the DP-SGD step can read private data.
+"""The problem that an algorithm gets: it has no test set, and under differential privacy, it is sealed.
 
-A sealed problem keeps the shapes of its private arrays, but not their values. It also holds the key of the noise, which
-does not follow from any key that the algorithm gets. This prevents mistakes; Python cannot stop code that looks for
-these values on purpose.
+A sealed problem keeps the shapes of its private arrays, but only the DP-SGD step can read their values. It also holds
+the key of the noise, which does not follow from any key that the algorithm gets. This prevents mistakes; Python cannot
+stop code that looks for these values on purpose.
 """
 
 import itertools
@@ -17,9 +17,10 @@ from ddjax.learning.private_steps import mark_private_steps
 from ddjax.types import Algorithm, Problem
 
 _EXAMPLES = "only the steps of DP-SGD may read private examples; use public data, such as the reference set"
-_REASONS = dict.fromkeys(("x", "y", "private_indices", "private_test", "new_devices"), _EXAMPLES)
+_REASONS = dict.fromkeys(("x", "y", "private_indices", "private_test"), _EXAMPLES)
 _REASONS["protection"] = "the steps of DP-SGD own their noise, their sampling and their clipping"
 LOSSES = "the training losses have no noise, so an algorithm must not use them"
+HELD_OUT = "x_test", "y_test", "extra_test", "triggered_test", "new_devices"  # the fields that only evaluations read
 _DIRECT_STREAM = 2**32 - 1  # the number of no device
 
 
@@ -54,11 +55,31 @@ class Sealed:
         refuse(self._reason)
 
 
-for _name in ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or", "xor"]:
+class Withheld:
+    """What an algorithm finds in place of a test set; it holds no data, and refuses every use."""
+
+    def __getattr__(self, name: str) -> Any:
+        """Refuse, unless Python or JAX looks for a special attribute."""
+        if name.startswith("_") or name in ("aval", "dimension_as_value"):
+            raise AttributeError(name)
+        self._refuse()
+
+    def _refuse(self, *arguments: Any, **options: Any) -> NoReturn:
+        text = (
+            "an algorithm cannot read the test set or the examples of new devices; use the reference set, or the "
+            "devices' local test sets in problem.private_test, which --private_test holds out"
+        )
+        raise InputError(": ".join(filter(None, [locate_caller(), text])))
+
+    __len__ = _refuse
+
+
+_BINARY = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", "and", "or", "xor"]
+_FURTHER = ["lt", "le", "gt", "ge", "eq", "ne", "neg", "abs", "getitem", "iter", "array", "jax_array"]
+for _name in [*_BINARY, *(f"r{name}" for name in _BINARY), *_FURTHER]:
     setattr(Sealed, f"__{_name}__", Sealed._refuse)
-    setattr(Sealed, f"__r{_name}__", Sealed._refuse)
-for _name in ["lt", "le", "gt", "ge", "eq", "ne", "neg", "abs", "getitem", "iter", "array", "jax_array"]:
-    setattr(Sealed, f"__{_name}__", Sealed._refuse)
+    setattr(Withheld, f"__{_name}__", Withheld._refuse)
+jax.tree_util.register_pytree_node(Withheld, lambda _: ((), None), lambda *_: Withheld())
 Sealed._replace = Sealed._refuse  # type: ignore[attr-defined]
 jax.tree_util.register_pytree_node(Sealed, Sealed._refuse, Sealed._refuse)  # so that JAX's functions refuse, too
 
@@ -104,8 +125,14 @@ def hide_examples(problem: Problem, key: Any = None, probe: Any = None) -> Probl
     return _unflatten(_Seal(problem, key, probe), [problem])
 
 
+def withhold_test_sets(problem: Problem) -> Problem:
+    """Return the problem without the examples on which its devices are evaluated, apart from their local test sets."""
+    withheld: dict[str, Any] = {name: Withheld() for name in HELD_OUT if getattr(problem, name) is not None}
+    return problem._replace(**withheld)
+
+
 def seal_problem(problem: Problem, key: jax.Array | None, probe: jax.Array | None = None) -> Problem:
-    """Return the problem that an algorithm may see; without DP-SGD, this is the `problem` itself.
+    """Return the problem that an algorithm may see: without test sets and, with DP-SGD, without private examples.
 
     Args:
       problem: the whole problem.
@@ -113,11 +140,12 @@ def seal_problem(problem: Problem, key: jax.Array | None, probe: jax.Array | Non
       probe: number that is added to the training losses, so that a trace shows what depends on them. Only such a
         trace has the marks of `private_steps`.
     """
+    problem = withhold_test_sets(problem)
     return problem if problem.protection is None else hide_examples(problem, key, probe)
 
 
 def unseal_problem(problem: Problem) -> Problem:
-    """Undo `seal_problem`; only the DP-SGD step may compute with the private arrays of the result."""
+    """Undo `hide_examples`; only the DP-SGD step may compute with the private arrays of the result."""
     if not (seal := _find_seal(problem)):
         return problem
     private = {name: getattr(seal.problem, name) for name in (*_REASONS, "private_counts")}

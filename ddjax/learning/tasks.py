@@ -10,6 +10,7 @@ import numpy as np
 from ddjax.backend.purposes import is_tracing_for
 from ddjax.errors import InputError
 from ddjax.learning import losses
+from ddjax.learning.sealing import Withheld
 from ddjax.models.packing import WORD
 from ddjax.text.phrases import format_count
 from ddjax.types import Problem
@@ -185,7 +186,7 @@ def check_targets(problem: Problem, outputs: int) -> None:
     """
     targets: dict[str, Any] = {"private examples": problem.y, "examples to evaluate on": problem.y_test}
     for name, y in targets.items():
-        if isinstance(y, jax.ShapeDtypeStruct) or infer_task(y) is OWN_TASK:  # labels are unknown
+        if isinstance(y, jax.ShapeDtypeStruct | Withheld) or infer_task(y) is OWN_TASK:  # labels are unknown
             continue
         y = np.asarray(y)
         if y.dtype.kind == "f":

@@ -243,6 +243,11 @@ def all_symmetric(matrices: Sequence[scipy.sparse.csr_array]) -> bool:
     return all(abs(matrix - matrix.T).max() < 1e-6 for matrix in matrices)
 
 
+def can_miss_server(network: Network) -> bool:
+    """Return whether a device may miss a message of the server that other devices receive."""
+    return isinstance(network, Faulty) and bool(network.message_loss or network.churn or network.participation < 1)
+
+
 def check_faultless(network: Network, reason: str) -> None:
     """Raise `InputError` for a `Faulty` topology; `reason` says why every device and message is needed."""
     if isinstance(network, Faulty):

@@ -201,6 +201,10 @@ class Links(MixingMatrix):
         padded = [jnp.pad(x, [(0, 0), (0, width - x.shape[1])], constant_values=padding) for x in self.slots]
         return padded[0] if self.place is None else jnp.concatenate(padded)[self.place]
 
+    def count_by_link(self, senders: jax.Array, counts: jax.Array) -> jax.Array:
+        """Make an array `[E]` of the `counts` `[N, d]` in the places of the merged `inboxes`."""
+        return jnp.zeros(self.senders.shape, counts.dtype).at[self.merge_slots()].add(counts[:, 1:], mode="drop")
+
     def take(self, turn: jax.Array) -> Links:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
         diagonal = jnp.asarray(self.own)

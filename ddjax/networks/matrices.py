@@ -23,10 +23,12 @@ class Dense(MixingMatrix):
       weights: the matrix `[N, N]`, or `[T, N, N]` for a topology that cycles through `T` matrices.
       hops: the offsets `h` of a sparse circulant graph, in which every device `n` receives only from the devices
         `n + h`; empty for other graphs.
+      most_neighbors: as in `MixingMatrix`.
     """
 
     weights: Any
     hops: tuple[int, ...] = dataclasses.field(default=(), metadata={"static": True})
+    most_neighbors: int = dataclasses.field(default=0, metadata={"static": True})
 
     @property
     def devices(self) -> int:
@@ -93,7 +95,8 @@ class Dense(MixingMatrix):
     def thinned(self, mask: jax.Array, by_sender: bool = False) -> Dense:
         """Remove the links where `mask` is 0, and add their weights to the diagonal; see `MixingMatrix.thinned`."""
         lost_weights = jnp.where(mask.astype(bool) | jnp.eye(self.devices, dtype=bool), 0, self.weights)
-        return Dense(self.weights - lost_weights + jnp.diag(lost_weights.sum(0 if by_sender else 1)))
+        weights = self.weights - lost_weights + jnp.diag(lost_weights.sum(0 if by_sender else 1))
+        return Dense(weights, most_neighbors=self.most_neighbors)
 
     def dense(self) -> jax.Array:
         """Return the mixing matrix as an array `[N, N]`."""
@@ -101,7 +104,7 @@ class Dense(MixingMatrix):
 
     def take(self, turn: jax.Array) -> Dense:
         """Return the matrix with the index `turn`, if this object stacks the matrices of a time-varying topology."""
-        return Dense(self.weights[turn])
+        return Dense(self.weights[turn], most_neighbors=self.most_neighbors)
 
     def sample_matrices(self) -> list[scipy.sparse.csr_array]:
         """Return the mixing matrix, or all stacked matrices of a time-varying topology, as a list of SciPy arrays."""

@@ -152,9 +152,11 @@ class MixingMatrix(Network):
     Attributes:
       reach: largest distance between two linked devices around the ring of device numbers, such as 1 for a ring or a
         path; 0 if it is large or unknown.
+      most_neighbors: a bound on the devices' numbers of neighbours; 0 if only `inboxes` gives one.
     """
 
     reach: int = 0
+    most_neighbors: int = 0
 
     @abc.abstractmethod
     def multiply(self, x: jax.Array) -> jax.Array:
@@ -225,6 +227,11 @@ class MixingMatrix(Network):
         number = jax.numpy.arange(self.devices)
         senders = (number[:, None] + number) % self.devices
         return [Inboxes(number, senders, jax.numpy.take_along_axis(self.dense(), senders, 1))]
+
+    def count_by_link(self, senders: jax.Array, counts: jax.Array) -> jax.Array:
+        """Make a per-link array of the `counts` `[N, d]` in the places of the merged `inboxes` with these `senders`."""
+        receivers = jax.numpy.arange(self.devices)[:, None]
+        return jax.numpy.zeros((self.devices, self.devices), counts.dtype).at[receivers, senders].add(counts)
 
     def _map_senders(self, function: Callable, x: jax.Array, senders: jax.Array, *arguments: PyTree) -> PyTree:
         """Compute `function(x, senders, *arguments)` by device; it reads `x` only at the neighbours `senders`."""

@@ -95,7 +95,8 @@ class Relabeled(Redrawn):
         order = jax.random.permutation(key, self.devices)
         matrix: Dense | Links
         if isinstance(self.matrix, Dense):
-            matrix = Dense(jnp.asarray(self.matrix.weights)[order[:, None], order])
+            weights = jnp.asarray(self.matrix.weights)[order[:, None], order]
+            matrix = Dense(weights, most_neighbors=self.matrix.most_neighbors)
         else:
             matrix = _permute_links(jax.tree.map(jnp.asarray, self.matrix), order)
         return NetworkRound(matrix, matrix)

@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import jax
 import numpy as np
 import scipy.sparse
 
@@ -489,6 +490,25 @@ _register_topology(
     title="time-varying Erdős–Rényi (p = {})",
 )
 _register_topology("alternating", alternating, Argument("SPEC+SPEC"))
+
+
+def state_largest_degree(topology: Topology) -> Topology:
+    """Give a dense matrix its `most_neighbors`, so that an array of all its messages needs no place for each pair."""
+
+    def is_dense(node: Any) -> bool:
+        return isinstance(node, Dense)
+
+    def state(matrix: Any) -> Any:
+        if not is_dense(matrix):
+            return matrix
+        is_link = (np.asarray(matrix.weights) != 0) & ~np.eye(matrix.devices, dtype=bool)
+        degrees = is_link.sum(-1)
+        step = 4 if np.ptp(degrees) else 1  # so that the seeds of a random graph mostly share their programs
+        return dataclasses.replace(matrix, most_neighbors=step * math.ceil(degrees.max() / step))
+
+    if not isinstance(topology.network, Dense | Cycle | Relabeled):  # a user's graph may draw further links
+        return topology
+    return topology._replace(network=jax.tree.map(state, topology.network, is_leaf=is_dense))
 
 
 def count_listed_links(network: Any) -> int:

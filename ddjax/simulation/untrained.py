@@ -11,8 +11,9 @@ from jax import export
 from ddjax.backend import unstable
 from ddjax.backend.keys import convert_to_threefry
 from ddjax.errors import InputError
-from ddjax.learning.sealing import unseal_problem
+from ddjax.learning.sealing import HELD_OUT, unseal_problem
 from ddjax.simulation.simulation import Simulation
+from ddjax.stacked import tree_shapes
 from ddjax.types import Algorithm, Info, Problem
 
 
@@ -63,6 +64,7 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
     if any(need and jnp.issubdtype(leaf.dtype, jnp.inexact) for need, leaf in zip(needed, leaves, strict=True)):
         raise InputError("its messages depend on what the devices learn")
     algorithm = simulation.algorithm
+    test_shapes = tree_shapes({name: getattr(simulation.problem, name) for name in HELD_OUT})
 
     def init(key: jax.Array, problem: Problem) -> Any:
         """Return the initial state, with `None` for the leaves on which the step and message counts do not depend."""
@@ -77,7 +79,9 @@ def dry_run_simulation(simulation: Simulation) -> Simulation:
             for need, leaf in zip(needed, leaves, strict=True)
         ]
         noise_key = None if problem.protection is None else convert_to_threefry(key)  # which no count reads
-        data = jax.tree.leaves((unseal_problem(problem), simulation.hyperparameters, noise_key))
+        # The exported round ignores the test sets, but they are among its inputs.
+        test_sets = jax.tree.map(lambda leaf: jnp.zeros(leaf.shape, leaf.dtype), test_shapes)
+        data = jax.tree.leaves((unseal_problem(problem)._replace(**test_sets), simulation.hyperparameters, noise_key))
         values, counted = program.call(key, *state_leaves, *data)
         zeros = jnp.zeros(info.loss.shape, info.loss.dtype)
         return jax.tree.unflatten(rest, values), Info(zeros, zeros, *jax.tree.unflatten(counts_structure, counted))

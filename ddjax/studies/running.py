@@ -28,7 +28,7 @@ from ddjax.settings.presets import pin_presets
 from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
-from ddjax.settings.usage import describe_setting_users
+from ddjax.settings.usage import describe_setting_users, learns_from_reference
 from ddjax.storage import records
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration.presets import restore_presets
@@ -171,13 +171,15 @@ def _choose_defaults(lists: dict[str, Any], grids: Sequence[Grid], study: StudyS
     is_precise = study.target_error or any(all(map(is_convex, spec.split("+"))) for spec in models)
     if is_precise:
         defaults["precision"] = "float64"
-    one_model = all(has_one_model(ALGORITHMS.parse(spec).entry) for spec in algorithms)
+    entries = [ALGORITHMS.parse(spec).entry for spec in algorithms]
+    one_model = all(map(has_one_model, entries))
+    has_reference = any(learns_from_reference(entry) for entry in entries if "mean_model" in entry.traits)
 
     def choose(dataset: str) -> dict[str, str]:
         if dataset.partition(":")[0] == "quadratic":
             return {"models": "least_squares", "partition": "natural", "evaluate_on": "training"}
         # A generator makes further examples for the reference set, which is part of the objective of `distillation`.
-        withholds = find_dataset(dataset).generated or not one_model or "validation_examples" in lists
+        withholds = find_dataset(dataset).generated or has_reference or not one_model or "validation_examples" in lists
         return {} if withholds else {"evaluate_on": "training"}
 
     return {spec: defaults | choose(spec) for spec in datasets}

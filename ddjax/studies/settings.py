@@ -128,7 +128,8 @@ class StudySettings:
 
 def has_one_model(entry: AlgorithmEntry) -> bool:
     """Return whether an algorithm learns a global model, or models whose average is meaningful."""
-    return entry.offers == "parameters" or entry.measure is measure_averaging or "pooled" in entry.traits
+    has_trait = not entry.traits.isdisjoint({"pooled", "mean_model"})
+    return has_trait or entry.offers == "parameters" or entry.measure is measure_averaging
 
 
 def find_ranges(run: SweepRun, study: StudySettings, smoothness: float = 1.0) -> dict[str, tuple[float, float]]:
@@ -152,6 +153,8 @@ def measurable_algorithms() -> list[str]:
 def check_algorithm(name: str) -> None:
     """Raise `InputError` if convergence studies do not support the algorithm `name`."""
     entry = ALGORITHMS.parse(name).entry
+    if "server_predicts" in entry.traits:
+        raise InputError(f"a study measures the models of the devices, but {name} predicts with that of its server")
     if not (entry.measure or has_one_model(entry)):
         raise InputError(f"convergence of {name!r} is not measured, because it has no global or average model")
 
@@ -173,7 +176,8 @@ def study_fields() -> dict[str, Field]:
     }
     used = {name for algorithm in measurable_algorithms() for name in ALGORITHMS[algorithm].names}
     used |= {name for entry in CONSENSUS.entries() for name in entry.names}
-    unmeasured = {name for entry in ALGORITHMS.entries() for name in entry.names} - used
+    # The parameters of a user's algorithm stay, so that the refusal of that algorithm is the first.
+    unmeasured = {name for entry in ALGORITHMS.own.values() for name in entry.names} - used
     lists = {
         name: dataclasses.replace(
             field, default=DEFAULTS.get(name, field.default), default_text="", help=_HELP.get(name, field.help)

@@ -24,6 +24,7 @@ from ddjax.errors import InputError
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.mixing.server import server_mean
 from ddjax.networks import Faulty, NetworkRound
+from ddjax.networks.faults import can_miss_server
 from ddjax.types import Problem, working_dtype
 
 _PROBED_ROUNDS = 50  # in which a rule's tables can settle
@@ -104,12 +105,13 @@ class _DryRun(ConsensusOperations):
 class _MarkedRun(_DryRun):
     """Operations that mark the `flow` of their arrays; see `DryRuns.check_dataflow` for the arguments."""
 
-    def __init__(self, plain: _DryRun, flow: Dataflow, is_exact: bool, agrees: bool):
+    def __init__(self, plain: _DryRun, flow: Dataflow, is_exact: bool, agrees: bool, may_miss: bool):
         outputs = flow.stand_in("local", (plain._decisions, plain._logits))
         super().__init__(plain._rule, outputs, plain._network, plain._is_central)
         self._flow = flow
         self._is_exact = is_exact
-        self._agrees = agrees
+        self._agrees = agrees and not may_miss
+        self._may_miss = may_miss
 
     def _train(self, lesson: _Lesson) -> jax.Array:
         self._distill(lesson)
@@ -141,7 +143,7 @@ class _MarkedRun(_DryRun):
         received_by_all = x if self._is_exact and not has_own_mask else None, mask
         self._flow.mark("sent", received_by_all)
         self._flow.mark("told", received_by_all)
-        is_personal = len(x) > 1 or has_own_mask
+        is_personal = len(x) > 1 or has_own_mask or self._may_miss
         return self._flow.stand_in("delivered" if is_personal else None, received)
 
 
@@ -232,7 +234,9 @@ class DryRuns:
 
         def run(problem: Problem) -> None:
             problem = flow.mark_data(problem)
-            net = _MarkedRun(self._make_operations(problem, 0), flow, is_exact, agrees)
+            net = _MarkedRun(
+                self._make_operations(problem, 0), flow, is_exact, agrees, can_miss_server(problem.network)
+            )
             rows = jax.tree.map(jnp.copy, self._init_rows(parameters, problem))
             round, seen = flow.stand_in(None, (jnp.int32(0), jnp.zeros((self.count, 1), bool)))
             changes = net._apply(parameters, rows, round, seen)

@@ -60,9 +60,17 @@ def encode_rows(mixer: Mixer, array: SentArray, key: jax.Array, x: jax.Array, se
 
 
 def deliver(
-    network: NetworkRound, is_central: bool, exact: jax.Array, decoded: jax.Array, send: jax.Array | None
+    network: NetworkRound,
+    is_central: bool,
+    exact: jax.Array,
+    decoded: jax.Array,
+    send: jax.Array | None,
+    inboxes: tuple[jax.Array, jax.Array] | None = None,
 ) -> tuple[jax.Array, jax.Array]:
-    """Return the results of `net.gather`, given the `exact` values and the `decoded` messages `[N, b, w]`."""
+    """Return the results of `net.gather`, given the `exact` values and the `decoded` messages `[N, b, w]`.
+
+    `inboxes` are the senders and the weights `[N, d]`; by default, those of the round's matrix.
+    """
     is_exact = decoded is exact
     if send is not None:
         exact, decoded = (jnp.where(send, x, jnp.zeros_like(x)) for x in (exact, decoded))
@@ -72,7 +80,7 @@ def deliver(
         values = select_devices(reached, decoded, jnp.zeros_like(decoded))[None]
         has_arrived = None if send is None else send[None]
     else:
-        senders, shares = merge_inboxes(network.received.inboxes())
+        senders, shares = inboxes or merge_inboxes(network.received.inboxes())
         is_own = jnp.arange(senders.shape[1]) == 0
         is_filled = is_own | (shares != 0)
         values = network.received._map_senders(_fill_inboxes, decoded, senders, is_filled)

@@ -106,7 +106,6 @@ class Dataflow:
         problem = problem._replace(x=x, y=y, private_indices=jnp.asarray(problem.private_indices))
         self.mark("examples", [x for x in jax.tree.leaves((problem.x, problem.y, tests[:2])) if x.ndim])
         self.mark("indices", problem.private_indices)
-        self.mark("local", problem.new_devices, first=devices)
         if not tests:
             return problem
         x, y, holders = tests

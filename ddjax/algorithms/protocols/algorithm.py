@@ -11,13 +11,14 @@ import jax.numpy as jnp
 from ddjax.algorithms.messages.dataflow import Dataflow, trace_dry_run
 from ddjax.algorithms.messages.ledger import Kind, as_traffic
 from ddjax.algorithms.protocols.dry_run import DryRun
+from ddjax.algorithms.protocols.neighborhoods import is_undirected
 from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.algorithms.protocols.sending import EARLY_MESSAGES, Initializer
 from ddjax.algorithms.protocols.setup import Setup
-from ddjax.algorithms.protocols.stages import Transfer, Work
+from ddjax.algorithms.protocols.stages import Reply, Transfer, Work
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys, round_keys
-from ddjax.learning.sealing import seal_problem, unseal_problem
+from ddjax.learning.sealing import seal_problem, unseal_problem, withhold_test_sets
 from ddjax.mixing.compression import Compressor
 from ddjax.mixing.messages import Message, list_sizes
 from ddjax.stacked import tree_shapes
@@ -126,7 +127,7 @@ def build_protocol(
         return _Outline(net._messages, net.initializers, net.stages)
 
     def inspect(problem: Problem, checks: bool) -> _Outline:
-        leaves, structure = jax.tree.flatten(tree_shapes(unseal_problem(problem)))
+        leaves, structure = jax.tree.flatten(tree_shapes(withhold_test_sets(unseal_problem(problem))))
         return run_dry(checks, structure, *leaves)
 
     def list_messages(problem: Problem, checks: bool = False) -> Traffic:
@@ -135,6 +136,9 @@ def build_protocol(
     def check_all(problem: Problem) -> None:
         population.check(problem)
         check(problem)
+        is_directed = setup.has_graph and not is_undirected(problem.network)
+        if is_directed and any(isinstance(stage, Reply) for stage in inspect(problem, checks=False).stages):
+            raise InputError("net.answer sends back along each link, so it needs an undirected --topology")
 
     return Algorithm(
         init,

@@ -8,6 +8,7 @@ import numpy as np
 
 from ddjax.algorithms.messages.dataflow import Dataflow, Graph, Role
 from ddjax.algorithms.messages.private_values import check_private_values
+from ddjax.algorithms.protocols.neighborhoods import find_neighborhoods
 from ddjax.algorithms.protocols.operations import Devices, ProtocolOperations
 from ddjax.algorithms.protocols.sending import Initializer
 from ddjax.algorithms.protocols.setup import Setup
@@ -18,6 +19,7 @@ from ddjax.learning import Phase, Population, RoundKeys
 from ddjax.learning.reference_phase import Compare
 from ddjax.mixing.server import split_receiver
 from ddjax.networks import Faulty
+from ddjax.networks.faults import can_miss_server
 from ddjax.types import MixerState, Problem, PyTree
 
 
@@ -35,6 +37,7 @@ class DryRun(ProtocolOperations):
         self._common_masks: list[Any] = []  # which are the same for all devices
         is_attacked = getattr(split_receiver(setup.population.heard)[0], "attack", None)
         self._is_exact = not (setup.compressor or is_attacked or isinstance(problem.network, Faulty))
+        self._may_miss = can_miss_server(problem.network)
         if getattr(problem.network, "message_loss", 0):
             flow.mark("reached", self.participants)
 
@@ -64,7 +67,7 @@ class DryRun(ProtocolOperations):
             self._flow.mark("mask", mask)
         mixer = self._setup.mixer
         agrees = mixer and mixer.traits & {"central", "relayed"} and mask is None
-        return self._flow.stand_in(None if agrees else "local", mixed)
+        return self._flow.stand_in(None if agrees and not self._may_miss else "local", mixed)
 
     def mark_devices(self, role: Role, devices: Any) -> None:
         """Mark what is stacked for each group."""
@@ -102,6 +105,15 @@ class DryRun(ProtocolOperations):
             flow.mark_received(x if self._is_exact else None, mask, first)
         return result
 
+    def _answer_neighbors(self, x: PyTree, mask: Any, name: str) -> tuple[PyTree, PyTree]:
+        values, weights = super()._answer_neighbors(x, mask, name)
+        self._flow.mark("needed", x)
+        if mask is None:
+            return self._flow.stand_in("local", values), self._flow.stand_in(None, weights)
+        self._flow.mark("mask", mask)
+        self._flow.mark("needed", find_neighborhoods(self._network).read_mask(mask))
+        return self._flow.stand_in("local", (values, weights))
+
     def _mix_by_rule(self, x: PyTree, mask: Any, rule: Any, name: str) -> PyTree:
         mixed = super()._mix_by_rule(self._flow.stand_in(None, x), mask, rule, name)
         self._flow.mark("consulted", mixed)  # the rule may close over arrays
@@ -116,7 +128,7 @@ class DryRun(ProtocolOperations):
     def _send_down(self, x: PyTree, mask: Any, group: int | None, *arguments: Any) -> PyTree:
         received = super()._send_down(x, mask, group, *arguments)
         has_common_mask = mask is None or any(mask is common for common in self._common_masks)
-        is_personal = not has_common_mask or any(len(leaf) > 1 for leaf in jax.tree.leaves(x))
+        is_personal = self._may_miss or not has_common_mask or any(len(leaf) > 1 for leaf in jax.tree.leaves(x))
         if not is_personal and self._count_members(group) == len(self.participants):
             return self._flow.stand_in(None, received)
         return self._flow.stand_in(

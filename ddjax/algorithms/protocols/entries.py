@@ -114,8 +114,9 @@ def make_protocol_entry(protocol: Protocol, title: str) -> AlgorithmEntry:
         settings["_second"] = "second_model"
     if protocol.server_inputs == "features":
         traits.add("server_on_features")
-    if protocol.predicts == "server":
-        traits.add("server_predicts")
+    traits.add("server_predicts" if protocol.predicts == "server" else "mean_model")
+    if protocol.graph:
+        traits.add("reads_inboxes")
     fewest_bits = 2 if protocol.sends_probabilities else 4
     quantity = "soft_decisions" if protocol.sends_probabilities else "parameters"
     return AlgorithmEntry(

@@ -1,7 +1,6 @@
 """The operations with which a protocol trains its models."""
 
 import dataclasses
-import functools
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -30,16 +29,27 @@ _LARGEST_NEGATIVE_MASS = 0.5  # of a target, on average; compression and trackin
 
 @dataclasses.dataclass(frozen=True)
 class _CountedPopulation(Population):
-    """A population whose local training is a call of `run`."""
+    """A population whose local training the operations `net` count."""
 
-    run: Any = dataclasses.field(default=None, kw_only=True, repr=False)
+    net: Any = dataclasses.field(default=None, kw_only=True, repr=False)
 
     def train(self, *arguments: Any, **options: Any) -> Any:
-        call = read_signature(Population.train).bind(self, *arguments, **options)
-        devices, phase = self.run(**{name: value for name, value in call.arguments.items() if name != "self"})
+        return self._call(Population.train, self.net._run_training, arguments, options)
+
+    def train_group(self, *arguments: Any, **options: Any) -> Any:
+        return self._call(Population.train_group, self.net._run_group_training, arguments, options)
+
+    def _call(self, method: Callable, run: Callable, arguments: tuple, options: dict[str, Any]) -> Any:
+        named = read_signature(method).bind(self, *arguments, **options).arguments
+        population = Population(**_list_fields(named.pop("self")))  # which may have other steps than the run's
+        devices, phase = run(population, **named)
         if self.groups[0].learner.protected:
             phase = phase._replace(loss=Sealed(phase.loss, LOSSES))
         return devices, phase
+
+
+def _list_fields(population: Population) -> dict[str, Any]:
+    return {field.name: getattr(population, field.name) for field in dataclasses.fields(Population)}
 
 
 class ProtocolOperations(MessageOperations):
@@ -55,6 +65,7 @@ class ProtocolOperations(MessageOperations):
     - `mask`: Booleans `[N]`, the devices that send to the server or the neighbours, or that receive from the server, or
       one Boolean for all. In `gather` and `answer`, Booleans `[N, M]` or `[N, M, 1]` mark rows of arrays `[N, M, …]`,
       and add a bit per row to a message. In `gather`, a mask `[1, M]` is known to all, and costs nothing.
+      Answers to neighbours have the further axis `d` of `neighbors`, so their masks are `[N, d]` or `[N, d, M]`.
     - `group`: an index into `devices`. The arrays then have rows only for the devices of that architecture.
     - `name`: what a run and its `links.csv` call the message.
     - `error_feedback`: whether the sender adds the compression error to its next message, which suits updates.
@@ -62,15 +73,13 @@ class ProtocolOperations(MessageOperations):
     Attributes:
       devices: the present `params` and `optimizer` state, stacked for each architecture; you may assign to it.
       participants: Booleans `[N]`, the devices that the server reaches in this round.
-      population: the learners of the devices.
+      population: the learners of the devices; the steps of its `train` and `train_group` count like those of `train`.
     """
 
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem):
         super().__init__(setup, keys, state, problem)
-        fields = {field.name: getattr(setup.population, field.name) for field in dataclasses.fields(Population)}
         # A reference cycle would keep the data in memory after the run.
-        run = functools.partial(type(self)._run_training, weakref.proxy(self), setup.population)
-        self.population: Population = _CountedPopulation(**fields, run=run)
+        self.population: Population = _CountedPopulation(**_list_fields(setup.population), net=weakref.proxy(self))
         self._second: Devices = getattr(state, "second_model", ())
         self._term_loss = self._distillation_loss = jnp.zeros(setup.population.size)
         self._has_negative_targets: Any = False
@@ -291,10 +300,22 @@ class ProtocolOperations(MessageOperations):
 
     def _run_training(self, population: Population, **arguments: Any) -> tuple[Devices, Phase]:
         devices, phase = population.train(**arguments)
-        self._count_steps(phase.steps, phase.loss)
-        self._note_work(Work("steps", population), phase.steps)
-        self._term_loss += phase.distillation_loss
+        self._count_training(population, phase.steps, phase.loss, phase.distillation_loss)
         return devices, phase
+
+    def _run_group_training(self, population: Population, **arguments: Any) -> tuple[Device, Phase]:
+        devices, phase = population.train_group(**arguments)
+
+        def add_by_device(values: jax.Array) -> jax.Array:
+            return jnp.zeros(len(self.participants), values.dtype).at[arguments["ids"]].add(values)
+
+        self._count_training(population, *map(add_by_device, (phase.steps, phase.loss, phase.distillation_loss)))
+        return devices, phase
+
+    def _count_training(self, population: Population, steps: jax.Array, loss: jax.Array, term: jax.Array) -> None:
+        self._count_steps(steps, loss)
+        self._note_work(Work("steps", population), steps)
+        self._term_loss += term
 
     def _count_steps(self, steps: jax.Array, loss: jax.Array) -> None:
         self._update(gradients=self._ledger.gradients + steps, loss=self._ledger.loss + loss)

@@ -10,8 +10,9 @@ import jax.numpy as jnp
 
 from ddjax.algorithms.consensus.gathering import check_gathering, deliver
 from ddjax.algorithms.messages.ledger import Kind, TraceGuard, as_traffic, normalize_weights, open_ledger
+from ddjax.algorithms.protocols.neighborhoods import find_neighborhoods, list_outgoing
 from ddjax.algorithms.protocols.setup import Setup
-from ddjax.algorithms.protocols.stages import Transfer, Work
+from ddjax.algorithms.protocols.stages import Reply, Transfer, Work
 from ddjax.backend.offsets import Offsets
 from ddjax.errors import InputError
 from ddjax.learning import RoundKeys
@@ -45,6 +46,7 @@ from ddjax.stacked import (
 from ddjax.types import Device, Mixer, MixerState, Problem, PyTree, working_dtype
 
 EARLY_MESSAGES = "messages before the first round would not be counted; send them in round 0, with a mask"
+_NO_GROUP = "a message to neighbours needs a row for each device, so it takes no `group`"
 Initializer = Callable[[tuple[Device, ...]], MixerState]  # makes an operation's first state from the initial devices
 
 
@@ -70,7 +72,7 @@ class MessageOperations:
         self._memory: list[MixerState] = []  # of the mixers and of error feedback, in the order of the operations
         self._has_read_reference = False
         self._operations: list[tuple[Work | Transfer, Any]] = []  # each with its entry of `Info.operations`
-        self._guard = TraceGuard("its `mask`")
+        self._guard = TraceGuard("its `mask`, or a Python loop")
 
     @property
     def problem(self) -> Problem:
@@ -79,6 +81,13 @@ class MessageOperations:
         if self._setup.needs_checks and isinstance(indices, Offsets):  # a user may index any array with them
             return self._problem._replace(private_indices=jnp.asarray(indices))
         return self._problem
+
+    @property
+    def neighbors(self) -> jax.Array:
+        """The devices `[N, d]` at the places of `gather` and `answer`; the first and any empty place name the owner."""
+        if not self._setup.has_graph:
+            raise InputError("net.neighbors needs a graph; write @ddjax.protocol(graph=True)")
+        return find_neighborhoods(self._network).neighbors
 
     def key(self) -> jax.Array:
         """Return a new key for `jax.random`."""
@@ -148,8 +157,9 @@ class MessageOperations:
     def gather(self, x: PyTree, mask: Any = None, *, group: int | None = None, name: str = "") -> tuple[PyTree, PyTree]:
         """Send `x` `[N, …]`, and return the single messages with their weights, as `ConsensusOperations.gather` does.
 
-        At the server, the messages are `[1, N, …]`. With a graph, they go to the neighbours, and are `[N, d, …]`. The
-        weights broadcast against them. What was not sent or did not arrive has the value 0 and the weight 0.
+        At the server, the messages are `[1, N, …]`. With a graph, they go to the neighbours, and are `[N, d, …]`, where
+        `d − 1` is at least the largest number of neighbours. The weights broadcast against them. What was not sent or
+        did not arrive has the value 0 and the weight 0.
         """
         has_graph = self._setup.has_graph
         if has_graph:
@@ -157,6 +167,7 @@ class MessageOperations:
         elif split_receiver(self._setup.population.heard)[1]:
             raise InputError("net.gather would bypass the robust aggregation rule; use net.upload, or omit --mixing")
         decoded, arrived = self._transmit("peer" if has_graph else "up", x, self._read_mask(mask, 2), group, name)
+        inboxes = find_neighborhoods(self._network) if has_graph else None
 
         def receive(exact: jax.Array, leaf: jax.Array) -> tuple[jax.Array, jax.Array]:
             marks = jnp.ones(len(leaf), bool) if arrived is None else arrived
@@ -164,15 +175,27 @@ class MessageOperations:
                 weights = marks / jnp.maximum(marks.sum(0), 1)
                 return fill_outside(arrived, leaf, 0)[None], expand_like(weights, leaf)[None]
             rows = [array.reshape(len(leaf), marks[0].size, -1) for array in (exact, leaf, marks)]
-            values, weights = deliver(self._network, False, *rows)
+            values, weights = deliver(self._network, False, *rows, inboxes=inboxes)
             values = values.reshape(*values.shape[:2], *leaf.shape[1:])
             return values, expand_like(weights.reshape(*values.shape[:2], *marks.shape[1:]), values)
 
         return jax.tree.transpose(jax.tree.structure(x), None, jax.tree.map(receive, x, decoded))
 
-    def answer(self, x: PyTree, mask: Any = None, *, group: int | None = None, name: str = "") -> PyTree:
-        """Send the server's `x` `[N, …]`, or `[1, …]` for all devices; return `[N, …]` as `broadcast` does."""
-        return self._send_down(x, self._read_mask(mask, 2), group, name)
+    def answer(
+        self, x: PyTree, mask: Any = None, *, group: int | None = None, name: str = "", server: bool = False
+    ) -> PyTree:
+        """Send a separate message to each device from which `gather` receives; no call of `gather` need precede this.
+
+        Without a graph, or with `server`, the server sends `x` `[N, …]`, or `[1, …]` for all devices, and the result is
+        `[N, …]`, as in `broadcast`. Otherwise, device `n` sends `x[n, j]` to `neighbors[n, j]`. The result is then a
+        pair of values `[N, d, …]` and weights, as in `gather`: place `j` has what that neighbour has sent to `n`, and
+        place 0 has `x[n, 0]`. The graph must be undirected.
+        """
+        if server or not self._setup.has_graph:
+            return self._send_down(x, self._read_mask(mask, 2), group, name)
+        if group is not None:
+            raise InputError(_NO_GROUP)
+        return self._answer_neighbors(jax.tree.map(jnp.asarray, x), None if mask is self.participants else mask, name)
 
     def mix(self, x: PyTree, *arrays: PyTree, mask: Any = None, rule: Callable | None = None, name: str = "") -> PyTree:
         """Send `x` `[N, …]` to the neighbours, and combine the messages with the run's mixer; by default, return `W x`.
@@ -198,6 +221,32 @@ class MessageOperations:
         for kind in split_kinds(x, self._setup.is_model) if compresses else [x]:
             x = fill_missing(self._mix_kind(mixer, kind, mask, name or _describe_arrays(kind)), x)
         return x
+
+    def _answer_neighbors(self, x: PyTree, mask: Any, name: str) -> tuple[PyTree, PyTree]:
+        self._check_plain_links("net.answer")
+        places = find_neighborhoods(self._network)
+        marks = places.read_mask(mask)
+        if (shapes := {leaf.shape[: marks.ndim] for leaf in jax.tree.leaves(x)}) != {marks.shape}:
+            raise InputError(
+                f"answers to neighbours must begin with the axes {[*marks.shape]} of net.gather's result, got "
+                f"{[*map(list, shapes)]}; for answers of the server, give server=True"
+            )
+        outgoing = jax.tree.map(list_outgoing, x)
+        sent = list_outgoing(marks)
+        decoded, price = self._encode("peer", outgoing, sent if sent.ndim > 1 else None)
+        messages = price.describe(name or _describe_arrays(outgoing))
+        for form, counts in price.count_forms(sent).items():
+            received = places.is_link * places.exchange(jnp.zeros((len(marks), 1), counts.dtype), counts)
+            self._count("peer", messages[form], self._network.sent.count_by_link(places.neighbors, received), Reply)
+        decoded = self._apply_attack(decoded, places.list_senders())
+        arrived = places.exchange(marks[:, :1], sent) & expand_like(places.is_open, marks)
+        weights = arrived * expand_like(places.weights, marks).astype(working_dtype())
+
+        def receive(exact: jax.Array, leaf: jax.Array) -> jax.Array:
+            return fill_outside(arrived, places.exchange(exact[:, :1], leaf), 0)
+
+        values = jax.tree.map(receive, x, decoded)
+        return values, jax.tree.map(partial(expand_like, weights), values)
 
     def _mix_by_rule(self, x: PyTree, mask: Any, rule: Any, name: str) -> PyTree:
         self._check_plain_links("net.mix with a rule")
@@ -287,7 +336,7 @@ class MessageOperations:
     ) -> tuple[PyTree, Any]:
         """Count the messages `x`; return them as decoded, and a mask of those that arrive, or `None` if all do."""
         if direction == "peer" and group is not None:
-            raise InputError("a message to neighbours needs a row for each device, so it takes no `group`")
+            raise InputError(_NO_GROUP)
         x = jax.tree.map(jnp.asarray, x)
         sent = self._select_members(mask, group)
         self._check_rows(direction, x, sent.shape)
@@ -307,7 +356,7 @@ class MessageOperations:
             return decoded, arrived
         if direction == "peer":  # the mixing matrix drops what is lost
             arrived = None if mask is None else sent
-        return self._apply_attack(decoded, group), arrived
+        return self._apply_attack(decoded, self._find_rows(group)), arrived
 
     def _check_rows(self, direction: str, x: PyTree, leading: tuple[int, ...]) -> None:
         shapes = {leaf.shape[: len(leading)] for leaf in jax.tree.leaves(x)}
@@ -359,18 +408,18 @@ class MessageOperations:
             raise InputError(EARLY_MESSAGES)
         return self._earlier_memory[len(self._memory)]
 
-    def _apply_attack(self, x: PyTree, group: int | None) -> PyTree:
+    def _apply_attack(self, x: PyTree, senders: slice | jax.Array) -> PyTree:
         attack, _ = split_receiver(self._setup.population.heard)
         floats = select_floats(x)
         if getattr(attack, "attack", None) and not jax.tree.leaves(floats):
             raise InputError("this attack cannot forge a message of whole numbers; use --byzantine=label_flip")
-        return fill_missing(attack(self.key(), self._round, floats, self._reached, self._find_rows(group)), x)
+        return fill_missing(attack(self.key(), self._round, floats, self._reached, senders), x)
 
     def _route(self, direction: str, counts: jax.Array) -> jax.Array:
         """Return the counts on each link, given those `[N]` of each sender or of each receiver of the server."""
         return self._network.sent.broadcasts(counts) if direction == "peer" else counts
 
-    def _count(self, direction: str, message: Message, counts: jax.Array) -> None:
+    def _count(self, direction: str, message: Message, counts: jax.Array, stage: type[Transfer] = Transfer) -> None:
         """Count messages under the name of their kind."""
         name = message.content if message.form in (WHOLE, ROW) else f"{message.content} ({message.form})"
         if self._messages.setdefault((direction, name), message).size != message.size:
@@ -378,7 +427,7 @@ class MessageOperations:
             self._messages[direction, name] = message
         messages = self._ledger.messages
         self._update(messages=messages | {(direction, name): messages.get((direction, name), 0) + counts})
-        self._operations.append((Transfer(direction, name), as_traffic({(direction, name): counts})))
+        self._operations.append((stage(direction, name), as_traffic({(direction, name): counts})))
 
     def _read_mask(self, mask: Any, most_axes: int) -> Any:
         if mask is None or mask is self.participants:  # only participants send anyway, and lost messages count

@@ -28,3 +28,7 @@ class Transfer(NamedTuple):
 
     stage: str
     kind: str
+
+
+class Reply(Transfer):
+    """A sending of answers to neighbours, which cannot travel together with the messages before it."""

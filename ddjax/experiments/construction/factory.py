@@ -69,7 +69,7 @@ from ddjax.models.build import Constructor
 from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Faulty, Request, Topology
 from ddjax.networks.faults import draw_rates
-from ddjax.networks.topology import build_idle_ring, build_requested_topology, count_listed_links
+from ddjax.networks.topology import build_idle_ring, build_requested_topology, count_listed_links, state_largest_degree
 from ddjax.settings.fields import Role
 from ddjax.settings.parameters import list_arguments, setting_fields
 from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
@@ -171,6 +171,8 @@ def build_run_topology(settings: Record, mixer: Mixer | None) -> Topology:
     else:
         build = functools.partial(build_idle_ring, settings.devices, stochastic, product)
     built = compute_once((build.func, build.args), build)
+    if "reads_inboxes" in settings.entry.traits:
+        built = state_largest_degree(built)
     faults = {*FAULTS, "link_rates"}
     if settings.entry.samples_clients:
         faults.remove("participation")
@@ -471,7 +473,8 @@ def build_algorithm(
     if 0 < sample_size < devices.size:
         check_sample_size(sample_size, [group.size for group in devices.groups])
         evaluated["device_sample"] = DeviceSample(sample_size, values["seed"])
-    if entry.averages or (_exchanges_parameters(settings) and len(groups) == 1 and not settings.proxy):
+    may_average = "mean_model" in entry.traits or _exchanges_parameters(settings)
+    if entry.averages or (may_average and len(groups) == 1 and not settings.proxy):
         evaluated["average"] = functools.partial(average_model, devices, senders.honest)
     return built._replace(extras={**built.extras, **evaluated}, mixers=mixers)
 

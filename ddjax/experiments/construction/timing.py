@@ -43,7 +43,8 @@ def build_timing(
         work = _count_stage_flops(settings, problem, stages)
         step, phase, digest = _sum_stage_flops(stages, work, population.size)
         # Consecutive messages in one direction travel together.
-        runs = [(stage, [*items]) for stage, items in itertools.groupby(enumerate(stages), lambda item: item[1].stage)]
+        groups = itertools.groupby(enumerate(stages), lambda item: (item[1].stage, type(item[1])))
+        runs = [(stage, [*items]) for (stage, _), items in groups]
         order = tuple(stage for stage, _ in runs)
         parts = tuple(tuple(number for number, _ in items) for _, items in runs)
     else:

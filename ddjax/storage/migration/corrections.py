@@ -408,10 +408,15 @@ def _rescales_for_weights(run: _Run) -> bool:
     return any(scaling != run.data.get("standardized", {}).get("inputs", scaling) for scaling in scalings)
 
 
+def _is_protocol(run: _Run) -> bool:
+    return run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
+
+
 def _is_changed_protocol(run: _Run) -> bool:
     """Return whether a user's protocol would get other starts in its sweep, or other messages in its run."""
-    is_protocol = run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
-    return is_protocol and bool(run.job == "sweep" or run["compressor"] or run["byzantine"] or run["message_loss"])
+    return _is_protocol(run) and bool(
+        run.job == "sweep" or run["compressor"] or run["byzantine"] or run["message_loss"]
+    )
 
 
 def _may_personalize_after_warmup(run: _Run) -> bool:
@@ -422,8 +427,7 @@ def _may_personalize_after_warmup(run: _Run) -> bool:
 
 def _answers_coarsely(run: _Run) -> bool:
     """Return whether the server of a protocol may have sent arrays with an unbiased compressor below eight bits."""
-    is_protocol = run.algorithm in ALGORITHMS and "protocol" in ALGORITHMS[run.algorithm].traits
-    sends_arrays = is_protocol or run.algorithm in (*_SENDS_CLASS_MEANS, "fedmd", "ds_fl", "kt_pfl")
+    sends_arrays = _is_protocol(run) or run.algorithm in (*_SENDS_CLASS_MEANS, "fedmd", "ds_fl", "kt_pfl")
     if not (sends_arrays and run["compressor"]) or run.has_own("compressor", COMPRESSORS):
         return False
     compressor = COMPRESSORS.parse(run["compressor"]).build()
@@ -896,6 +900,11 @@ _CORRECTIONS = (
         "if its algorithm trains twice with equal keys, lists a device twice or differentiates a private step, its "
         "privacy guarantee does not hold, and its models must not be published",
         lambda run: run["epsilon"] and run.has_own("algorithm", ALGORITHMS),
+    ),
+    Correction(
+        16,
+        "if its protocol calls train_group, those steps took no simulated time and energy",
+        lambda run: run["clock"] and _is_protocol(run),
     ),
     Correction(
         16,
