@@ -149,7 +149,7 @@ def changed_parameters_message(model: str) -> str:
 
 def unknown_name_error(kind: str, name: str, accepted: Iterable[str]) -> InputError:
     """Make the error for an unknown name; it suggests the most similar known name, if any is similar."""
-    accepted = sorted(accepted)
+    accepted = sorted({*accepted})
     matches = difflib.get_close_matches(name, accepted, n=1)
     hint = f"did you mean {matches[0]!r}? " if matches else ""
     return InputError(f"unknown {kind} {name!r}; {hint}accepted: {', '.join(accepted)}")

@@ -309,6 +309,7 @@ def report(
     *results: Any,
     x: str = "",
     target_accuracy: float | Sequence[float] = (),
+    target: float | str = "",
     where: Mapping[str, Any] | str | None = None,
     spread: str = "",
 ) -> Report:
@@ -321,6 +322,7 @@ def report(
       x: numeric setting whose values become the columns of the table and the panels of a figure; by default, the number
         of devices if it varies, and otherwise the first numeric setting that does.
       target_accuracy: target values of the mean accuracy; the report gives the traffic needed to reach each target.
+      target: a target for any column of the results instead, as in `accuracy_average_model:0.6` or `mse_max:0.1`.
       where: setting → its value or its values, to report only on these runs, as in `plot`.
       spread: what tables and figures show of the seeds: `std`, `ci` (the 95 % t-interval), `range` or `none`. By
         default, tables show `std`, and figures show `ci`.
@@ -348,7 +350,8 @@ def report(
         runs = read_results(sources)
         for warning in runs.warnings:
             _warn(warning)
-        return Report(runs, stored_name(x), Record(target_accuracy=targets).target_accuracies(), where, spread)
+        accuracies = Record(target_accuracy=targets).target_accuracies()
+        return Report(runs, stored_name(x), accuracies, where, spread, target)
 
 
 def _document_keywords(function: Any, settings: Mapping[str, Field]) -> None:

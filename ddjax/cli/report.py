@@ -50,6 +50,12 @@ class ReportSettings:
         "the sweep.",
         is_main=True,
     )
+    target: str = _report(
+        "",
+        "A column of results.csv and the value that it must reach, as in accuracy_average_model:0.6 or mse_max:0.1; "
+        "it takes the place of --target_accuracy.",
+        is_main=True,
+    )
     where: tuple[str, ...] = _report(
         (), 'Runs to include, as in "algorithm=dsgd,choco topology=ring"; default all.', is_main=True
     )
@@ -70,7 +76,7 @@ class ReportSettings:
     metric: str = _report(
         "",
         "Column of results.csv that the main table shows, after the last round; by default, the mean accuracy or "
-        "squared error. rounds, bytes and time give the cost of reaching the highest --target_accuracy.",
+        "squared error. rounds, bytes and time give the cost of reaching --target or the highest --target_accuracy.",
         is_main=True,
     )
     spread: str = _report(
@@ -107,6 +113,7 @@ def run_report(command_line: GivenSettings, workers: int = 0) -> None:
             say=print,
             where=" ".join(settings.where),
             workers=workers,
+            target=settings.target,
             **options,
         )
     print(f"written to {page}")

@@ -25,6 +25,7 @@ from ddjax.figures.scales import (
     set_value_axis,
     set_x_axis,
 )
+from ddjax.text.phrases import format_count
 from ddjax.text.units import format_mean
 
 _DASHES = ("none", "6 3", "7 3 2 3", "2 3", "7 2 2 2 2 2", "12 3", "12 3 2 3", "2 6")  # `STYLES`, for SVG
@@ -192,12 +193,21 @@ def _merge_captions(panels: Sequence[Panel]) -> list[str]:
     """Return each sentence of the captions once; one that concerns only some panels begins with their titles."""
     titles: dict[str, list[str]] = {}
     for panel in panels:
-        for sentence in dict.fromkeys(re.split(r"(?<=\.) (?=[A-Z])", panel.caption)):
+        for sentence in dict.fromkeys(re.split(r"(?<=\.) (?=[A-Z])", _count_all_omitted(panel, panels))):
             titles.setdefault(sentence, []).append(panel.title)
     return [
         f"{'; '.join(owners)}: {sentence}" if sentence and len(owners) < len(panels) and all(owners) else sentence
         for sentence, owners in titles.items()
     ]
+
+
+def _count_all_omitted(panel: Panel, panels: Sequence[Panel]) -> str:
+    """Return the caption of a panel, in which a sentence that several panels share counts the runs of them all."""
+    caption = panel.caption
+    for sentence in panel.omitted:
+        runs = {run for member in panels for run in member.omitted.get(sentence, ())}
+        caption = caption.replace(sentence, f"{sentence.rpartition(' (')[0]} ({format_count(len(runs), 'run')}).")
+    return caption
 
 
 def _draw_line(axes: Axes, line: Line, panel: Panel, place: int) -> Line2D:

@@ -1,5 +1,6 @@
 """The colour, the dashes and the marker of each curve."""
 
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -42,7 +43,8 @@ def assign_looks(
     """Give each curve its own look.
 
     The colour shows the variable `hue`. The dashes show the first of `styles` that the curves of a colour use, and the
-    markers show the remaining ones. If none remains, the marker follows the colour, for print without colours.
+    markers show the remaining ones. If none remains, the marker follows the colour and the dashes, for print without
+    colours. No two curves have both the same colour and the same marker, as long as there are enough of these pairs.
 
     Args:
       curves: variable → value for each curve; the value is empty if the curve does not use the variable.
@@ -74,12 +76,23 @@ def assign_looks(
         further = [
             name for name in used[key] if name in marked and len({member.get(name) for member in groups[key]}) > 1
         ]
-        marker = color + cycle * len(COLORS)
+        marker = color + (cycle + (dashes if dashed else 0)) * len(COLORS)
         if further:
-            marker = combinations.setdefault(tuple(curve.get(name, "") for name in further), len(combinations))
-        options = [Look(color, dashes % len(STYLES), (marker + step) % len(MARKERS)) for step in range(len(MARKERS))]
-        looks.append(next((look for look in options if look not in looks), options[0]))
+            values = tuple(curve.get(name, "") for name in (dashed, *further))
+            marker = combinations.setdefault(values, len(combinations))
+        looks.append(_find_free_look(Look(color, dashes % len(STYLES), marker % len(MARKERS)), looks))
     return looks
+
+
+def _find_free_look(wanted: Look, earlier: Sequence[Look]) -> Look:
+    """Return the `wanted` look, with the next marker or else the next colour if an earlier look has both of these."""
+    taken = {(look.color, look.marker) for look in earlier}
+    for shift, step in itertools.product(range(len(COLORS)), range(len(MARKERS))):
+        color = (wanted.color + shift) % len(COLORS)
+        marker = (wanted.marker + step) % len(MARKERS)
+        if (color, marker) not in taken:
+            return wanted._replace(color=color, marker=marker)
+    return wanted
 
 
 def separate_dashes(looks: Sequence[Look], unmarked: Collection[int]) -> list[Look]:

@@ -1,7 +1,7 @@
 """What a figure of curves shows, apart from how `line_figure` draws it."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -77,6 +77,7 @@ class Panel(NamedTuple):
       title: the title.
       target: value of y at which a labelled horizontal line is drawn.
       call: the Python call that draws the panel.
+      omitted: sentence of the caption → the runs that it counts at its end, as in `… (2 runs).`
     """
 
     name: str
@@ -92,6 +93,7 @@ class Panel(NamedTuple):
     title: str = ""
     target: float | None = None
     call: str = ""
+    omitted: Mapping[str, frozenset[str]] = {}
 
     @property
     def is_empty(self) -> bool:

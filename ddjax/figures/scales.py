@@ -84,6 +84,8 @@ def set_x_axis(axes: Axes, panel: Panel, inches: float) -> float:
         axes.set_xscale("log")
     if panel.ticks is None:
         _set_number_ticks(axes.xaxis, axes.get_xscale() == "log", "x" in panel.percent)
+        if "x" not in panel.percent and all((line.x == np.round(line.x)).all() for line in panel.lines):
+            _keep_ticks_whole(axes.xaxis)
         return 0
     axes.set_xticks([], minor=True)
     if panel.categories:
@@ -113,6 +115,12 @@ def _set_number_ticks(axis: Axis, is_logarithmic: bool, is_percent: bool) -> Non
     if is_percent:
         axis.set_major_formatter(ticker.FuncFormatter(_format_percentage))
     _thin_labels(axis)
+
+
+def _keep_ticks_whole(axis: Axis) -> None:
+    """Keep the ticks of a count, such as the rounds, at whole numbers."""
+    if isinstance(locator := axis.get_major_locator(), ticker.MaxNLocator):
+        locator.set_params(integer=True, min_n_ticks=1)
 
 
 def _format_percentage(fraction: float, position: int | None) -> str:

@@ -19,7 +19,7 @@ from ddjax.figures.panels import Panel, check_spread
 from ddjax.figures.workers import draw_panels
 from ddjax.reports.alone import compare_with_local
 from ddjax.reports.comparison import Comparison, compare_runs, split_names
-from ddjax.reports.curves import add_bytes_to_target, find_curves, pick_target, summarize_seeds
+from ddjax.reports.curves import find_curves, pick_target, summarize_seeds
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import setting_title
 from ddjax.reports.networks import draw_graphs
@@ -36,7 +36,7 @@ from ddjax.reports.panels import (
 )
 from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table, build_tables
-from ddjax.reports.targets import LACKS_EVALUATIONS, lacks_evaluations
+from ddjax.reports.targets import LACKS_EVALUATIONS, add_bytes_to_target, lacks_evaluations, with_target
 from ddjax.reports.variables import MODEL, parse_where, promote_to_settings, select_runs, split_by_model
 from ddjax.settings.titles import legend_title, value_title
 from ddjax.storage.files import find_newest, write_atomically
@@ -56,6 +56,7 @@ class Report:
       where: setting → its value or its values, to report only on these runs, as in `ddjax.plot`.
       spread: what tables and figures show of the seeds: `std`, `ci` (the 95 % t-interval), `range` or `none`. By
         default, tables show `std`, and figures show `ci`.
+      target: a score and its value, as in `table`, in place of the `target_accuracies`.
 
     Attributes:
       note: warnings about how to read the results; usually empty.
@@ -73,12 +74,14 @@ class Report:
         target_accuracies: Sequence[float] = (),
         where: Mapping[str, Any] | str | None = None,
         spread: str = "",
+        target: float | str = "",
     ):
         if target_accuracies and sweep.metric != "accuracy":
-            raise InputError(
-                "--target_accuracy is only for classification, but these sweeps are regression tasks; leave the flag "
-                "out"
-            )
+            raise InputError("--target_accuracy is only for classification, but these are regressions; use --target")
+        if target != "":
+            if target_accuracies:
+                raise InputError("give either --target or --target_accuracy")
+            sweep = with_target(sweep, target)
         self._request = ReportOptions(x, [*target_accuracies], parse_where(where), check_spread(spread or "ci"))
         self._table_spread = spread or "std"
         sweep = promote_to_settings(sweep, [x, *self._request.where])
@@ -113,7 +116,7 @@ class Report:
         columns: str | Sequence[str] | None = None,
         metric: str = "",
         *,
-        target: float | None = None,
+        target: float | str | None = None,
         spread: str = "",
         decimals: int | None = None,
         numbers: bool = False,
@@ -130,8 +133,9 @@ class Report:
           metric: column of the results, such as `accuracy_private_mean`, whose value after the last round is shown. The
             default is the mean accuracy or the mean squared error. `rounds`, `bytes` and `time` give the cost of
             reaching `target`.
-          target: mean accuracy to reach; by default, the highest `target_accuracy`. If there is no target, the table
-            gives the costs of whole runs.
+          target: a column of the results and the value that it must reach, as in `accuracy_average_model:0.6`, or only
+            a value for the mean score. The default is the report's `target`, or else its highest `target_accuracy`.
+            If there is no target, the table gives the costs of whole runs.
           spread: `std` for the standard deviation, `ci` for the half-width of the 95 % t-interval, `range` or `none`;
             by default, that of the report.
           decimals: number of decimals; by default, one for percentages, and otherwise about three significant digits.
@@ -169,7 +173,7 @@ class Report:
         rows: str | Sequence[str] = (),
         columns: str | Sequence[str] | None = None,
         metric: str = "",
-        target: float | None = None,
+        target: float | str | None = None,
         spread: str = "",
         decimals: int | None = None,
         higher_is_better: bool | None = None,

@@ -9,25 +9,35 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
-from ddjax.errors import InputError, unknown_name_error
+from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.panels import check_spread, measure_spread
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_unequal_work, must_be_stated
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
-from ddjax.reports.labels import name_setting, setting_title, values_as_run
+from ddjax.reports.labels import describe_labels, name_setting, setting_title, values_as_run
 from ddjax.reports.notes import describe_end, describe_hidden_causes, describe_samples
-from ddjax.reports.quantities import describe_column, name_column
+from ddjax.reports.quantities import describe_column, find_column, find_sign, title_column
 from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
-from ddjax.reports.targets import LACKS_EVALUATIONS, Target, bound_cost_to_target, find_relapses, lacks_evaluations
-from ddjax.reports.variables import find_variable, split_model_column
+from ddjax.reports.targets import (
+    LACKS_EVALUATIONS,
+    Target,
+    bound_cost_to_target,
+    describe_relapse,
+    find_relapses,
+    format_target,
+    lacks_evaluations,
+    list_scored_runs,
+    name_target_score,
+    with_target,
+)
+from ddjax.reports.variables import find_variable
 from ddjax.reports.work import average_work, describe_work, is_unequal, measure_work
 from ddjax.settings.conditions import ABSENT, PRIVACY, is_immune, is_in_force
 from ddjax.settings.grids import LABEL
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.settings import Settings, select_fields
 from ddjax.settings.titles import label_names_algorithm
-from ddjax.simulation.summaries import find_direction
 from ddjax.sweeps.statistics import confidence_interval
 from ddjax.text.phrases import format_count, join_with_and
 
@@ -145,7 +155,7 @@ class _Metric(NamedTuple):
       heading: the name of the quantity, with its unit.
       when: the words that follow the heading in the caption.
       sign: 1 if higher values are better, −1 if lower ones are, and 0 if that is unknown.
-      target: the accuracy whose costs the values are.
+      target: the score whose costs the values are.
     """
 
     column: str
@@ -162,7 +172,7 @@ def compare_runs(
     rows: str | Sequence[str] = (),
     columns: str | Sequence[str] | None = None,
     metric: str = "",
-    target: float | None = None,
+    target: float | str | None = None,
     spread: str = "std",
     decimals: int | None = None,
     higher_is_better: bool | None = None,
@@ -171,6 +181,8 @@ def compare_runs(
     check_spread(spread)
     if decimals is not None and not 0 <= decimals <= _MOST_DECIMALS:
         raise InputError(f"decimals must lie between 0 and {_MOST_DECIMALS}, got {decimals}")
+    if target is not None:
+        sweep = with_target(sweep, target)
     measured = _measure_runs(sweep, metric, target)
     if higher_is_better is not None:
         measured = measured._replace(sign=1 if higher_is_better else -1)
@@ -189,6 +201,9 @@ def compare_runs(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
     )
     runs["row"] = _title_rows(runs, row_names)
+    marks = []
+    if LABEL in row_names and {*_parse_names(sweep, rows)} <= {"algorithm", LABEL}:
+        runs["row"], marks = _keep_unique_labels(runs[LABEL], runs["row"])
     cells = []
     lacking = set()
     work = measure_work(sweep)
@@ -213,7 +228,8 @@ def compare_runs(
     texts = {(cell["row"], cell["column"]): _format_cell(cell, n) for cell, n in zip(cells, places, strict=True)}
     missed = {key for key, text in texts.items() if text == "–"} - lacking
     reason = "had no such clock" if quantity.startswith("Simulated") else "lack this metric"
-    marks = []
+    if goal is not None and not runs.index[runs["lacking"]].isin(list_scored_runs(sweep)).all():
+        reason = "lack this score" + (" or clock" if quantity.startswith("Simulated") else "")
     if runs["silent"].any() and numbers["best"].any():
         marks.append("Rows that send nothing are not ranked.")
     marks += describe_work(comparisons)
@@ -224,7 +240,7 @@ def compare_runs(
     if bounds is not None and bounds["is_first"].any():
         marks.append("Some runs met the target at their first evaluation, so their costs may be far lower.")
     if any(text.endswith("‡") for text in texts.values()):
-        marks.append("‡ Some run fell below the target again.")
+        marks.append(f"‡ Some run {describe_relapse(sweep)}.")
     if lacking:
         texts |= dict.fromkeys(lacking, "n/a" if missed else "–")
         marks.append(f"{'n/a' if missed else 'A dash'} means that the runs {reason}.")
@@ -276,42 +292,27 @@ def _choose_decimals(quantity: str, means: pd.Series) -> list[int]:
     return [max(common, min(count_decimals(mean, 2), _MOST_DECIMALS)) for mean in means.abs()]
 
 
-def _measure_runs(sweep: ResultTable, metric: str, target: float | None) -> _Metric:
+def _measure_runs(sweep: ResultTable, metric: str, target: float | str | None) -> _Metric:
     times = [name for name in simulated_cost_labels(sweep.evaluations) if name.startswith("seconds_")]
     costs = {"rounds": ("round", "Rounds"), "bytes": ("megabytes", "MB per device")}
     costs |= {name: (name, f"Simulated seconds on {name.removeprefix('seconds_')}") for name in times}
     costs |= {"time": costs[times[0]]} if len(times) == 1 else {}
     if metric == "time" and len(times) != 1:
         raise InputError(f"the metric time needs runs with one --clock; these have {', '.join(times) or 'none'}")
-    if target is not None and (metric not in costs or sweep.metric != "accuracy" or not 0 < target <= 1):
-        raise InputError("a target is an accuracy in (0, 1], and needs the metric rounds, bytes or time")
     if metric in costs:
-        return _measure_cost(sweep, *costs[metric], target or _find_highest_target(sweep))
-    measures = sweep.measures
-    metric = f"{metric}_mean" if metric in sweep.own_scores else metric
-    column = measures[metric].column if metric in measures else metric or f"{sweep.metric}_mean"
-    available = [name for name in sweep.evaluations if name != "cell" and sweep.evaluations[name].notna().any()]
-    if column not in available:
-        raise unknown_name_error("metric", metric, {*costs, *available} - {"round", "own"})
+        return _measure_cost(sweep, *costs[metric], _find_highest_target(sweep) if target is None else sweep.targets[0])
+    column = find_column(sweep, metric, "metric", costs)
+    if target is not None:
+        example = f"{column}:{sweep.targets[0]:g}"
+        raise InputError(f"a target needs the metric rounds, bytes or time; name its score in it, as in {example!r}")
     quantity = describe_column(sweep, column)
-    name = next(
-        (measure.label for measure in measures.values() if measure.column == column), name_column(sweep, column)
-    )
-    name = name.removeprefix("mean ")
+    name = title_column(sweep, column)
     heading = name[:1].upper() + name[1:]
     values = sweep.evaluations.drop_duplicates("cell", keep="last").set_index("cell")[column].dropna()
     if quantity.is_percentage:
         heading += " (%)"
         values = 100 * values
-    return _Metric(column, values, heading, f"after {describe_end(sweep, sweep.cells)}", _find_sign(sweep, column))
-
-
-def _find_sign(sweep: ResultTable, column: str) -> int:
-    column, _ = split_model_column(sweep, column)
-    score = re.sub(r"(_private|_extra)?_(mean|min|max)$", "", column)
-    if score in sweep.own_scores:
-        return 1 if sweep.own_scores[score] else -1
-    return -1 if column in simulated_cost_labels(sweep.evaluations) else find_direction(column) or 0
+    return _Metric(column, values, heading, f"after {describe_end(sweep, sweep.cells)}", find_sign(sweep, column))
 
 
 def _find_highest_target(sweep: ResultTable) -> Target | None:
@@ -324,7 +325,7 @@ def _find_highest_target(sweep: ResultTable) -> Target | None:
 
 def _describe_target(sweep: ResultTable, target: Target) -> str:
     if not isinstance(target, pd.Series):
-        return f"{100 * target:g} %"
+        return format_target(sweep, target)
     runs = sweep.cells
     by_dataset = target.groupby(runs["dataset"], sort=False).first()
     return join_with_and([f"{100 * x:g} % on {setting_title(runs, 'dataset', str(d))}" for d, x in by_dataset.items()])
@@ -340,8 +341,9 @@ def _measure_cost(sweep: ResultTable, column: str, name: str, target: Target | N
     if lacks_evaluations(sweep):
         raise InputError(f"{LACKS_EVALUATIONS.lower()}; give all rows of each run")
     first = bound_cost_to_target(sweep, column, target)["most"]
-    when = f"until the {sweep.measured} first reaches {_describe_target(sweep, target)}"
-    return _Metric(column, first.reindex(totals.index), name, when if is_whole else f"{when}, up to {end}", -1, target)
+    scored = totals.index.intersection(list_scored_runs(sweep))
+    when = f"until the {name_target_score(sweep)} first reaches {_describe_target(sweep, target)}"
+    return _Metric(column, first.reindex(scored), name, when if is_whole else f"{when}, up to {end}", -1, target)
 
 
 def _parse_names(sweep: ResultTable, names: str | Sequence[str]) -> list[str]:
@@ -421,6 +423,14 @@ def _title_rows(runs: pd.DataFrame, names: list[str]) -> list[str]:
             shown |= ~shown.groupby(runs["algorithm"]).transform("any") | ("algorithm" not in names)
         parts.append(values.map(_title_values(runs, name)).where(shown, ""))
     return [", ".join(filter(None, texts)) or "default" for _, *texts in zip(runs.index, *parts, strict=True)]
+
+
+def _keep_unique_labels(labels: pd.Series, titles: pd.Series) -> tuple[pd.Series, list[str]]:
+    """Return the titles with only the user's label wherever that names one row, and a sentence with what they lose."""
+    is_unique = titles.groupby(labels).transform("nunique") == 1
+    pairs = dict(zip(labels[is_unique], titles[is_unique], strict=True))
+    details = {label: title[len(label) + 2 :] for label, title in pairs.items() if title.startswith(f"{label}, ")}
+    return titles.mask(labels.isin(details), labels), describe_labels(details)
 
 
 def _split_columns(

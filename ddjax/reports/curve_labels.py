@@ -6,14 +6,14 @@ from collections.abc import Mapping, Sequence
 import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
-from ddjax.reports.labels import describe_absence, privacy_in_force
+from ddjax.reports.labels import describe_absence, describe_labels, privacy_in_force
 from ddjax.reports.read import VERSION, ResultTable, find_rule_title, find_title
 from ddjax.reports.variables import MODEL
 from ddjax.settings.conditions import ABSENT, BINDING, PRIVACY, is_immune
 from ddjax.settings.device_counts import is_formula
 from ddjax.settings.grids import LABEL
 from ddjax.settings.settings import select_fields
-from ddjax.settings.titles import algorithm_title, format_value, label_names_algorithm
+from ddjax.settings.titles import GivenLabel, algorithm_title, format_value, label_names_algorithm, legend_title
 
 # The flags with which a label begins, in this order and without their names.
 LEADING = ("algorithm", LABEL, "consensus", "topology", "models", MODEL, VERSION)
@@ -73,3 +73,27 @@ def mark_missing_conditions(
                 texts[name] = ABSENT[name]
             elif name in places:
                 texts[name] = describe_absence(cells, name)
+
+
+def keep_unique_labels(parts: list[dict[str, str]], chosen: Sequence[str]) -> tuple[list[dict[str, str]], list[str]]:
+    """Reduce the parts of each curve whose label is unique to that label and the `chosen` flags.
+
+    Returns:
+      The new parts, and a sentence with the settings that they have lost.
+    """
+    labels = [texts.get(LABEL) for texts in parts]
+    kept = []
+    details = {}
+    for label, texts in zip(labels, parts, strict=True):
+        is_unique = label and labels.count(label) == 1
+        moved = [name for name in texts if is_unique and name not in ("algorithm", LABEL, *chosen)]
+        if moved:
+            details[texts[LABEL]] = legend_title(", ".join(texts[name] for name in moved))
+        kept.append({name: text for name, text in texts.items() if name not in moved})
+    return kept, describe_labels(details)
+
+
+def join_parts(texts: Mapping[str, str]) -> str:
+    """Return the label of a curve."""
+    label = ", ".join(dict.fromkeys(texts.values()))
+    return GivenLabel(label) if [*texts] == [LABEL] else label

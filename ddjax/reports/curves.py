@@ -10,7 +10,7 @@ import pandas as pd
 from ddjax.errors import InputError
 from ddjax.figures.looks import Look, assign_looks, join_rule, separate_dashes
 from ddjax.figures.panels import measure_spread
-from ddjax.reports.curve_labels import LEADING, label_curves, mark_missing_conditions
+from ddjax.reports.curve_labels import LEADING, join_parts, keep_unique_labels, label_curves, mark_missing_conditions
 from ddjax.reports.datasets import list_dataset_settings
 from ddjax.reports.labels import short_title
 from ddjax.reports.read import NUMBERS, VERSION, ResultTable
@@ -21,7 +21,7 @@ from ddjax.settings.equal_work import WORK
 from ddjax.settings.fields import builtin_fields
 from ddjax.settings.grids import LABEL
 from ddjax.settings.settings import Settings
-from ddjax.settings.titles import format_value
+from ddjax.settings.titles import format_value, label_names_algorithm
 
 _FIELDS = builtin_fields(Settings)
 _EXECUTION = {name for name, field in _FIELDS.items() if field.section == "Execution"}
@@ -48,6 +48,7 @@ class Curves(NamedTuple):
       categories: the names of the places on the x axis, if its flag is not numeric.
       hue: the flag that the colours show.
       along: the flags that change along a curve.
+      notes: a sentence with the stated flags that a user's labels stand for, if there are any.
     """
 
     x: str
@@ -60,6 +61,7 @@ class Curves(NamedTuple):
     categories: Sequence[str] = ()
     hue: str = "algorithm"
     along: Sequence[str] = ()
+    notes: Sequence[str] = ()
 
 
 def _to_finite_numbers(column: pd.Series) -> pd.Series:
@@ -254,8 +256,8 @@ def _group_runs(
     labelled += [name for name in list_formula_flags(results, runs) if name not in (*labelled, *axes)]
     parts = label_curves(_pick_first_runs(runs), labelled)
     mark_missing_conditions(results, runs, parts, naming, {"x": x, "panel": col})
-    labels = [", ".join(dict.fromkeys(texts.values())) for texts in parts]
-    return Curves(x, naming, labels, runs, [], parts, [*labelled, *axes], along=along)
+    parts, notes = keep_unique_labels(parts, chosen)
+    return Curves(x, naming, [*map(join_parts, parts)], runs, [], parts, [*labelled, *axes], along=along, notes=notes)
 
 
 def _pick_first_runs(runs: pd.DataFrame) -> pd.DataFrame:
@@ -285,6 +287,7 @@ def _add_looks(results: ResultTable, curves: Curves, hue: str = "", style: str =
     rules = [*filter(None, results.levels.get("consensus", ()))]
     is_shown_otherwise = "consensus" in (style, col, *curves.along, *results.picked)
     colors_rules = not hue and len(rules) > 1 and not is_shown_otherwise
+    colors_labels = not hue and LABEL in curves.naming and style != LABEL
     hue = hue or _choose_hue(results, curves.cells, curves.naming, [*curves.along, col, style])
     styles = [name for name in dict.fromkeys([style, *curves.naming]) if name == style or name != hue]
     styles = [name for name in styles if name not in ("", col)]
@@ -297,6 +300,11 @@ def _add_looks(results: ResultTable, curves: Curves, hue: str = "", style: str =
             algorithm=[*map(join_rule, first_runs[hue], first_runs["consensus"], strict=True)]
         )
         styles = [name for name in styles if name != "consensus"]
+    if colors_labels and hue == "algorithm":  # the first label of an algorithm keeps that algorithm's colour
+        labels = first_runs[LABEL]
+        is_further = label_names_algorithm(first_runs) & (labels != labels.groupby(first_runs[hue]).transform("first"))
+        first_runs = first_runs.assign(algorithm=first_runs[hue].mask(is_further, labels))
+        styles = [name for name in styles if name != LABEL or not label_names_algorithm(first_runs)[labels != ""].all()]
     variables = first_runs[[*dict.fromkeys([hue, *styles])]].to_dict("records")
     looks = assign_looks(variables, hue, styles, levels, has_lines=not curves.categories)
     if curves.x:
@@ -374,16 +382,6 @@ def pick_target(cells: pd.DataFrame) -> list[float]:
     best = least.groupby("curve").max().sort_values()
     target = math.floor(20 * best.iloc[-min(2, len(best))] + 1e-9) / 20 if len(best) else 0
     return [target] if target else []
-
-
-def add_bytes_to_target(sweep: ResultTable, curves: Curves, goals: list[float]) -> Curves:
-    """Add a column such as `to 0.9` to the table of runs for each target accuracy in `goals`.
-
-    The column holds a run's traffic, in MB per device, up to the first evaluation that reached this accuracy.
-    """
-    evaluations = {goal: sweep.evaluations[sweep.evaluations["accuracy"] >= goal] for goal in goals}
-    columns = {f"to {goal:g}": rows.groupby("cell")["megabytes"].first() for goal, rows in evaluations.items()}
-    return curves._replace(cells=curves.cells.assign(**columns))
 
 
 def summarize_by_round(results: ResultTable, runs: pd.DataFrame, x: str, y: str) -> tuple[np.ndarray, np.ndarray]:

@@ -27,7 +27,8 @@ def list_dataset_settings(results: ResultTable, runs: pd.DataFrame) -> list[str]
 
 def list_dataset_targets(results: ResultTable) -> dict[str, list[float]]:
     """Return dataset → the target accuracies of its runs, unless the user has given the report other targets."""
-    if not has_several_datasets(results, results.cells) or "target_accuracy" not in results.names:
+    has_accuracies = "target_accuracy" in results.names and not results.target_score
+    if not (has_accuracies and has_several_datasets(results, results.cells)):
         return {}
     texts = results.cells.set_index("dataset")["target_accuracy"].str.split(",").explode()
     targets = pd.to_numeric(texts).dropna()

@@ -1,6 +1,7 @@
 """Words for the conditions under which the runs of a report ran, such as privacy, attacks and lost messages."""
 
 import re
+from collections.abc import Mapping
 
 import pandas as pd
 
@@ -62,3 +63,9 @@ def values_as_run(runs: pd.DataFrame, name: str) -> pd.Series:
     if name not in ABSENT or builtin_fields(Settings)[name].section == "Privacy" or name == "clipping_norm":
         return runs[name]
     return runs[name].mask(runs[name] == "", show_decided(runs, [name])[name].replace("", str(DEFAULTS[name])))
+
+
+def describe_labels(details: Mapping[str, str]) -> list[str]:
+    """Return a sentence with the settings that a user's labels stand for, given label → these settings in words."""
+    clauses = [f"{label} ran with {text}" for label, text in details.items()]
+    return ["; ".join(clauses) + "."] if clauses else []

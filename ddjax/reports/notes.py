@@ -90,7 +90,8 @@ def _may_compress_itself(algorithm: str) -> bool:
 
 def _describe_withheld_training(results: ResultTable, runs: pd.DataFrame) -> list[str]:
     names = [name for name in results.names if name in TRAINING and name not in results.picked]
-    rows: Any = runs[["algorithm", *names]].drop_duplicates().to_dict("records")
+    trained = runs[runs["device_steps"] != 0] if "device_steps" in runs else runs
+    rows: Any = trained[["algorithm", *names]].drop_duplicates().to_dict("records")
     sentences = []
     for name, algorithms in find_withheld(rows, names).items():
         value, *further = {*runs[name]} - {""}
@@ -333,5 +334,19 @@ def name_runs(curves: Curves, runs: Collection[str], among: pd.DataFrame) -> str
             titles = [setting_title(members, x, first), *(short_title(members, x, value) for value in further)]
             name += f" at {', '.join(titles)}"
         names.append(name.removeprefix(" at "))
-    count = among.loc[[*runs], WHOLE_RUN].nunique() if WHOLE_RUN in among else len(runs)
-    return f"{'; '.join(names)} ({format_count(count, 'run')})"
+    return f"{'; '.join(names)} ({format_count(len(list_whole_runs(among.loc[[*runs]])), 'run')})"
+
+
+def list_whole_runs(runs: pd.DataFrame) -> frozenset[str]:
+    """Return the names of the runs; the rows of one run's architectures count once."""
+    return frozenset(runs.get(WHOLE_RUN, runs.index))
+
+
+def describe_axis_causes(curves: Curves) -> list[str]:
+    """Name the settings that move a curve along a measured x axis, such as the spectral gap."""
+    texts = []
+    for name in curves.along if curves.x not in curves.along else ():
+        values = ", ".join(short_title(curves.cells, name, value) for value in curves.cells[name].unique() if value)
+        words = "the number of devices" if name == "devices" else name_setting(name)
+        texts.append(words if len(values) > _LONGEST_LISTING else f"{words} ({values})")
+    return [f"Along a curve, the runs differ in {join_with_and(texts)}."] if texts else []

@@ -153,6 +153,8 @@ def _trace_target(results: ResultTable, curves: Curves, goal: float, request: Re
     if not results.targets:
         note = "The target is the largest multiple of 5 % that two curves (or the only one) met."
         panel = panel._replace(caption=f"{panel.caption} {note}")
+    if results.target_score or results.metric != "accuracy":
+        return add_report_call(panel, results, request, target=f"{results.target_score}:{goal:g}".removeprefix(":"))
     return add_report_call(panel, results, request, target_accuracy=goal)
 
 

@@ -1,12 +1,15 @@
 """The labels, scales and units of the columns that figures show."""
 
+import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
+from ddjax.errors import unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
 from ddjax.figures.panels import TRAFFIC
 from ddjax.reports.read import ResultTable
 from ddjax.reports.variables import split_model_column
-from ddjax.simulation.summaries import ADDITIONAL_METRICS, is_percentage
+from ddjax.simulation.summaries import ADDITIONAL_METRICS, find_direction, is_percentage
 
 HOST_TIME = "us_per_device_step"  # what users call the column `time` of the runs, since their `time` is simulated
 
@@ -64,3 +67,34 @@ def describe_column(results: ResultTable, column: str) -> Quantity:
         )
         return quantity._replace(phrase="the round") if column == "round" else quantity
     return Quantity(column, measure.label, bool(measure.logarithmic), measure.caption, is_percent, is_fraction)
+
+
+def find_sign(results: ResultTable, column: str) -> int:
+    """Return 1 if higher values of a column are better, −1 if lower ones are, and 0 if that is unknown."""
+    column, _ = split_model_column(results, column)
+    score = re.sub(r"(_private|_extra)?_(mean|min|max)$", "", column)
+    if score in results.own_scores:
+        return 1 if results.own_scores[score] else -1
+    return -1 if column in simulated_cost_labels(results.evaluations) else find_direction(column) or 0
+
+
+def find_column(results: ResultTable, name: str, kind: str, further: Iterable[str] = ()) -> str:
+    """Return the column of the evaluations that a user means by a name, or by none.
+
+    Raises:
+      InputError: no run has such a column; the error names its `kind`, and also offers the `further` names.
+    """
+    name = f"{name}_mean" if name in results.own_scores else name
+    measure = results.measures.get(name)
+    column = measure.column if measure else name or f"{results.metric}_mean"
+    evaluations = results.evaluations
+    available = [column for column in evaluations if column != "cell" and evaluations[column].notna().any()]
+    if column not in available:
+        raise unknown_name_error(kind, name, {*further, *available} - {"round", "own"})
+    return column
+
+
+def title_column(results: ResultTable, column: str) -> str:
+    """Return the words for a column within a sentence, such as `accuracy of the average model`."""
+    labels = (measure.label for measure in results.measures.values() if measure.column == column)
+    return next(labels, name_column(results, column)).removeprefix("mean ")

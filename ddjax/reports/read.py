@@ -36,6 +36,7 @@ TITLE = "algorithm title"  # name of a column with the stored titles of users' a
 RULE_TITLE = "rule title"  # the same for users' consensus rules
 # Names of columns that exist only while the sources are joined, and that no user's column is likely to have.
 _SOURCE, _RUN, _INPUTS, _REVISION = "source of run", "name of run", "inputs of run", "revision of run"
+_OF_LOCAL_STEPS = "local_steps", "local_epochs", "batch_size", "optimizer"
 _ROUNDING = 1e-4  # relative difference up to which two results of one run count as equal
 
 
@@ -54,7 +55,7 @@ class ResultTable(NamedTuple):
       evaluations: a row per evaluation of a finished run: `cell` (the run's name), `round`, and the same measured
         values as in `cells`, except `time`. With `--clock`, a row also has the simulated times and energies, such as
         `seconds_phones`.
-      targets: target accuracies that were given with `--target_accuracy`.
+      targets: values that runs are to reach, by default those of `--target_accuracy`.
       folders: run name → folder, for each run that has a `devices.csv`.
       picked: names of the flags that `--select` tuned.
       warnings: reasons to distrust some of the results.
@@ -67,6 +68,7 @@ class ResultTable(NamedTuple):
       has_selected_rounds: whether `where` has left out evaluations.
       has_tables: whether the user gave tables, which may lack evaluations.
       tags: the flags that are columns of texts which the user has added.
+      target_score: the column that the `targets` are for; empty for the mean of the `metric`.
     """
 
     metric: str
@@ -87,6 +89,7 @@ class ResultTable(NamedTuple):
     has_selected_rounds: bool = False
     has_tables: bool = False
     tags: Sequence[str] = ()
+    target_score: str = ""
 
     @property
     def own_scores(self) -> dict[str, bool]:
@@ -239,6 +242,17 @@ def _join_final_values(runs: pd.DataFrame, evaluations: pd.DataFrame) -> pd.Data
     last = evaluations.drop_duplicates("cell", keep="last").set_index("cell")
     last = last.drop(columns=["round", *runs], errors="ignore")
     return runs.join(last)
+
+
+def _blank_local_work(runs: pd.DataFrame, evaluations: pd.DataFrame) -> pd.DataFrame:
+    """Blank the settings of local steps for each algorithm that took none, unless they tell its runs apart."""
+    later = evaluations[evaluations["round"] > 0].reindex(columns=["cell", "device_steps"])
+    steps = later["device_steps"].groupby(later["cell"].map(runs["algorithm"])).max()
+    for algorithm in steps.index[steps == 0]:
+        is_member = runs["algorithm"] == algorithm
+        names = [name for name in _OF_LOCAL_STEPS if name in runs and runs.loc[is_member, name].nunique() == 1]
+        runs.loc[is_member, names] = ""
+    return runs
 
 
 def _join_run_records(runs: pd.DataFrame, records: Mapping[str, RunRecord]) -> pd.DataFrame:
@@ -425,7 +439,7 @@ def read_results(sources: Sequence[Any]) -> ResultTable:
     if metric == "mse":
         runs, evaluations = _mark_diverged(runs, evaluations)
     runs = runs.drop(columns=[_INPUTS, _REVISION, _SOURCE, _RUN])
-    runs = _join_final_values(runs, evaluations)
+    runs = _blank_local_work(_join_final_values(runs, evaluations), evaluations)
     return ResultTable(
         metric=metric,
         about=[sweep.about[0] for sweep in sweeps],

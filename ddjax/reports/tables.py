@@ -19,6 +19,7 @@ from ddjax.reports.read import ResultTable
 from ddjax.reports.targets import find_relapses
 from ddjax.settings.conditions import PRIVACY
 from ddjax.settings.fields import FLAG_NAMES, builtin_fields
+from ddjax.settings.grids import LABEL
 from ddjax.settings.settings import Settings
 from ddjax.settings.titles import legend_title
 from ddjax.text.units import format_mean
@@ -113,7 +114,7 @@ def build_tables(
       sweep: the sweep.
       curves: the sweep's runs, grouped into plotted curves.
       summary: results averaged over seeds, with a row per curve and x value (see `curves.summarize_seeds`).
-      goals: target mean accuracies; the tables give the traffic needed to reach each.
+      goals: the targets; the tables give the traffic needed to reach each.
       spread: the spread that `summary` has.
     """
     by_name = {"results": _results_table(sweep, curves, summary, goals, spread)}
@@ -131,7 +132,7 @@ def _results_table(sweep: ResultTable, curves: Curves, summary: pd.DataFrame, go
     headings = {name: measure.heading for name, measure in sweep.measures.items()}
     time = headings.pop("time")
     headings = {name: heading for name, heading in headings.items() if summary[name].notna().any()}
-    bytes_to = {f"to {goal:g}": f"MB to {goal:g}" for goal in goals}
+    bytes_to = {f"to {goal:g}": " ".join(filter(None, ["MB to", sweep.target_score, f"{goal:g}"])) for goal in goals}
     if "devices_harmed" in summary:
         headings["devices_harmed"] = "devices_harmed"
     columns = {**headings, "megabytes": "MB/device", **bytes_to, "time": time}
@@ -185,10 +186,11 @@ def _settings_table(sweep: ResultTable, curves: Curves) -> Table:
     as_run = show_decided(runs, sweep.names)
     fields = builtin_fields(Settings)
     titles = runs["curve"].map(lambda curve: legend_title(curves.labels[curve]))
+    in_legend = ("algorithm", LABEL) if curves.notes else curves.naming
     rows = []
     for name in sweep.names:
         field = fields.get(name)
-        if name in (curves.x, "seed", "include", *curves.naming) or (field and field.section == "Execution"):
+        if name in (curves.x, "seed", "include", *in_legend) or (field and field.section == "Execution"):
             continue
         values = as_run[name]
         if field and name not in sweep.picked:

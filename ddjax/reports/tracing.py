@@ -13,7 +13,7 @@ import pandas as pd
 from ddjax.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
 from ddjax.reports.curves import PROPERTIES, Curves, summarize_by_round
 from ddjax.reports.labels import describe_absence, name_setting
-from ddjax.reports.notes import describe_end, name_runs
+from ddjax.reports.notes import describe_axis_causes, describe_end, list_whole_runs, name_runs
 from ddjax.reports.quantities import Quantity
 from ddjax.reports.read import ResultTable
 from ddjax.settings.conditions import PRIVACY
@@ -45,8 +45,8 @@ def trace_progress(
         sentences.append(f"A horizontal line is the final value of a curve that has no such cost: {'; '.join(levels)}.")
     sentences += _describe_unequal_seeds(results, curves, runs)
     drawn = [line.curve for line in lines if len(line.x)]
-    sentences += _describe_omissions(results, curves, runs, runs[~runs["curve"].isin(drawn)], y)
-    return panel._replace(caption=" ".join(sentences))
+    omissions = _describe_omissions(results, curves, runs, runs[~runs["curve"].isin(drawn)], y)
+    return panel._replace(caption=" ".join([*sentences, *omissions, *curves.notes]), omitted=omissions)
 
 
 def trace_final_values(
@@ -90,11 +90,11 @@ def trace_final_values(
     sentences = [_describe_final_values(results, runs, y), panel.caption]
     if levels := [line.label for line in lines if line.is_level]:
         sentences.append(f"A horizontal line is a curve that has no {x.label.partition(' (')[0]}: {'; '.join(levels)}.")
-    if not y.is_cost:
-        sentences += _describe_omissions(results, curves, runs, runs.loc[omitted], y)
+    omissions = {} if y.is_cost else _describe_omissions(results, curves, runs, runs.loc[omitted], y)
+    sentences += [*describe_axis_causes(curves), *omissions]
     if any(line.hollow is not None for line in lines):
         sentences.append("A hollow marker is the mean of the remaining seeds.")
-    panel = panel._replace(caption=" ".join(sentences))
+    panel = panel._replace(caption=" ".join([*sentences, *curves.notes]), omitted=omissions)
     if curves.categories:
         return panel._replace(ticks=np.arange(len(curves.categories)), categories=curves.categories)
     return panel if curves.x in PROPERTIES else panel._replace(ticks=ticks)
@@ -123,8 +123,8 @@ def _describe_unequal_seeds(results: ResultTable, curves: Curves, runs: pd.DataF
 
 def _describe_omissions(
     results: ResultTable, curves: Curves, runs: pd.DataFrame, omitted: pd.DataFrame, y: Quantity
-) -> list[str]:
-    """Name the `omitted` runs, which have no point in the panel, and those of all its `runs` that did not finish."""
+) -> dict[str, frozenset[str]]:
+    """Return sentence → its runs, for those that are `omitted` from a panel, and for its `runs` that did not finish."""
     omitted = omitted[omitted["status"] == "done"]
     is_missing = omitted[y.column].isna()
     missing = "no such value above the level of rounding errors" if _is_geometric(results, y) else "no such value"
@@ -133,11 +133,11 @@ def _describe_omissions(
         "have no place on these axes": omitted[~is_missing],
         "diverged or failed": runs[runs["status"] != "done"],
     }
-    return [
-        f"Left out, because they {reason}: {name_runs(curves, members.index, runs)}."
+    return {
+        f"Left out, because they {reason}: {name_runs(curves, members.index, runs)}.": list_whole_runs(members)
         for reason, members in reasons.items()
         if len(members)
-    ]
+    }
 
 
 def describe_setting_axis(curves: Curves) -> Quantity:

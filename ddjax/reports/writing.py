@@ -18,6 +18,7 @@ def write_report(
     say: Callable[[str], None] = lambda line: None,
     where: str = "",
     workers: int = 0,
+    target: str = "",
     **options: Any,
 ) -> Path | str:
     """Write a report on one or several sweeps.
@@ -31,6 +32,7 @@ def write_report(
       say: called with each line of a short summary of the sweeps, before the figures are drawn.
       where: the runs to include, as in `algorithm=dsgd,choco topology=ring`.
       workers: number of further processes that draw figures.
+      target: a score and its value, as in `Report.table`, in place of the `target_accuracies`.
       **options: further arguments of `Report.save`.
 
     Returns:
@@ -41,7 +43,7 @@ def write_report(
     """
     with start_workers(workers) as pool:
         with waiting_for("reading the runs"):
-            report = Report(read_results(folders), x, target_accuracies, where, options.pop("spread", ""))
+            report = Report(read_results(folders), x, target_accuracies, where, options.pop("spread", ""), target)
         report._pool = pool
         say(repr(report))
         if report.note:

@@ -50,8 +50,14 @@ def label_title(label: str) -> str:
     return algorithm_title(algorithm) + comma + rest if algorithm.partition(":")[0] in ALGORITHMS else label
 
 
+class GivenLabel(str):
+    """A label that the user has written, and that `legend_title` leaves as it is."""
+
+
 def legend_title(label: str) -> str:
     """Write a label as in a paper: `diana, compressor=top_k:5, batch_size=8` is `DIANA, Top-5, batch size = 8`."""
+    if isinstance(label, GivenLabel):
+        return str(label)
     return ", ".join(map(_title_part, label_title(label).split(", ")))
 
 

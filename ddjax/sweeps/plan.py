@@ -536,7 +536,7 @@ def selection_column(sweep: SweepSettings, cells: Sequence[SweepRun]) -> str:
 
 def _list_selection_columns(own_metrics: Sequence[Mapping[str, Any]]) -> list[str]:
     """List the columns that `--select` accepts, given the user's metrics of each run."""
-    columns = [f"{metric}_{kind}" for metric in TASKS for kind in ("mean", "min", "max")]
+    columns = [f"{metric}_{kind}" for metric in TASKS for kind in ("mean", "min", "max", "average_model")]
     columns += [f"ensemble_{metric}" for metric in TASKS]
     columns += [f"{name}_{kind}" for name in ADDITIONAL_METRICS for kind in ("mean", "min")]
     for name, metric in own_metrics[0].items():

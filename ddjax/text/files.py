@@ -7,6 +7,7 @@ import json
 import lzma
 import math
 import os
+import pickle
 import zipfile
 import zlib
 from collections.abc import Callable
@@ -20,6 +21,7 @@ COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")  # suffixes of compressed f
 _BLOCK = 2**20
 _OPENERS: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 _ARCHIVES = (".zip", ".xlsx", ".ods")
+_PICKLE_HEADERS = tuple(pickle.PROTO + bytes([protocol]) for protocol in range(2, pickle.HIGHEST_PROTOCOL + 1))
 _SAVE_ARRAYS = "save its numbers as arrays in a .npz"
 _READ_ERRORS = (OSError, EOFError, RuntimeError, ValueError, zlib.error, lzma.LZMAError, zipfile.BadZipFile)
 
@@ -62,6 +64,8 @@ def _decode(content: bytes, path: str, kind: str, encoding: str) -> str:
     except LookupError:
         raise InputError(f"unknown encoding {encoding!r}; use utf-8, utf-16, latin-1, cp1252, …") from None
     except UnicodeDecodeError as error:
+        if content.startswith(_PICKLE_HEADERS):
+            raise InputError(f"{path} is a pickle, not a {kind}; a pickled partition needs the suffix .pkl") from None
         line = content.count(b"\n", 0, error.start) + 1
         raise InputError(
             f"{path} is not a readable {kind}: byte {content[error.start]:#04x} on line {line} is not "

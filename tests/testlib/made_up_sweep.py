@@ -5,7 +5,7 @@ import json
 import math
 
 from ddjax.cli import report
-from ddjax.reports import curves, panels, read
+from ddjax.reports import curves, panels, read, targets
 from ddjax.reports.measures import report_measures
 from ddjax.version import FORMAT, REVISION, __version__
 
@@ -85,7 +85,7 @@ def call(*arguments):
 
 def summed_up(folder, goals=(), x=""):
     sweep = read.read_results([folder])
-    found = curves.add_bytes_to_target(sweep, curves.find_curves(sweep, x), list(goals))
+    found = targets.add_bytes_to_target(sweep, curves.find_curves(sweep, x), list(goals))
     names = [*report_measures(sweep.metric), "megabytes", *(f"to {goal:g}" for goal in goals)]
     return sweep, found, curves.summarize_seeds(found.cells, names).set_index(["curve", "x"])
 

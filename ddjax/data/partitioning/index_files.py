@@ -102,16 +102,23 @@ def _load_file(path: str) -> Any:
                 return {Path(name).stem: _load_npy(archive.read(name), path) for name in archive.namelist()}
         if suffix in (".pt", ".pth"):
             raise ValueError("open it with torch.load, and save the indices of each device as a list in a .json")
-        lines = [line for line in read_text(path, "text file").splitlines() if not line.startswith("#")]
-        # By default, `numpy.savetxt` writes integers as floating-point numbers, and its header after a `#`.
-        rows = [[*map(float, line.replace(",", " ").split())] for line in "\n".join(lines).strip().splitlines()]
-        return [row[0] for row in rows] if all(len(row) == 1 for row in rows) else rows
+        return _load_text(path)
     except FileNotFoundError:
         raise missing_file_error(path) from None
     except InputError:
         raise
     except (OSError, ValueError, EOFError, RecursionError, MemoryError, zipfile.BadZipFile, zlib.error) as error:
         raise InputError(f"{path} is not a readable file of indices: {str(error)[:200]}") from None
+
+
+def _load_text(path: str) -> list[Any]:
+    # By default, `numpy.savetxt` writes integers as floating-point numbers, and its header after a `#`.
+    lines = [line for line in read_text(path, "text file").splitlines() if not line.startswith("#")]
+    try:
+        rows = [[*map(float, line.replace(",", " ").split())] for line in "\n".join(lines).strip().splitlines()]
+    except ValueError as error:
+        raise ValueError(f"{error!s:.100}; a file of another format needs its suffix, such as .json or .pkl") from None
+    return [row[0] for row in rows] if all(len(row) == 1 for row in rows) else rows
 
 
 def _load_npy(content: bytes, path: str) -> np.ndarray:
