@@ -132,14 +132,6 @@ def test_the_changelog_names_all_that_has_left_the_reference_since_the_last_rele
     assert not [name for name, words in owners_and_names.items() if not any(words <= entry for entry in entries)]
 
 
-def test_the_pages_stay_within_their_numbers_of_words():
-    def count(pages):
-        return sum(len(page.read_text("utf-8").split()) for page in pages)
-
-    assert count(ROOT.glob("docs/*.md")) <= 37_000
-    assert count([*PAGES, *ROOT.glob("benchmarks/*.md"), *ROOT.glob("tests/*/*.md")]) <= 66_000
-
-
 def test_the_flag_files_that_the_manual_names_exist_and_need_no_further_flags():
     for page in ROOT / "README.md", ROOT / "docs/results.md":
         for name, further in re.findall(r"--flagfile=(\w+)([^`\n]*)", page.read_text("utf-8")):

@@ -14,6 +14,7 @@ TINY = {
     "device_counts": ["--rounds=2"],
     "different_architectures": ["--rounds=2"],
     "own_algorithm": ["--rounds=2", "--learning_rates=0.1,0.3"],
+    "published_protocol": ["--rounds=2", "--neighbors=2"],
 }
 
 

@@ -1,6 +1,7 @@
 """Every command and every Python block of the manual, in the order of its page.
 
-The quick tests only check the syntax and the settings. Those marked `release` run everything at a small size.
+The quick tests only check the syntax and the settings. Those of the part `docs` run each command as it is printed, with
+fewer rounds, and each Python block at a small size.
 """
 
 import importlib
@@ -28,7 +29,6 @@ from testlib.manual import (
 )
 
 import ddjax
-from ddjax import registry
 from ddjax.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.cli import new
 from ddjax.cli.advise import advice_fields
@@ -117,14 +117,6 @@ def test_the_settings_and_the_syntax_of_a_page_are_valid(page):
         check_command(*split_command(text))
 
 
-def run_command(command, arguments, shipped):
-    """Return the exit code of a command that, like a new process, knows nothing that Python blocks have registered."""
-    with pytest.MonkeyPatch.context() as patch:
-        for kind, entries in shipped.items():
-            patch.setattr(kind, "_entries", dict(entries))
-        return importlib.import_module(f"ddjax.cli.{command}").main([command, *arguments])
-
-
 @pytest.mark.second_tier("docs")
 @pytest.mark.usefixtures("folder", "sketched")
 @pytest.mark.parametrize("page", WITH_STEPS, ids=page_id)
@@ -138,27 +130,18 @@ def test_a_page_runs(page, monkeypatch, launch):
     monkeypatch.setattr(ddjax, "convergence", lambda **keywords: study(**shrink_study(keywords)))
     write_inputs(page)
     names = {"__name__": "example"}
-    shipped = {kind: dict(kind._entries) for kind in registry._registries}
     for kind, text, _ in filter(lambda step: step.runs, steps(page)):
         if kind == "file":
             Path(file_name(text)).write_text(text, "utf-8")
             importlib.invalidate_caches()
         elif kind == "python":
             exec(shrink_block(text), names)
-        elif script := shrink_script(text):
-            process = launch([sys.executable, *script])
+        else:  # in a process of its own, which uses all cores, whereas this one has a single JAX device
+            command = split_command(text)
+            arguments = ["-m", "ddjax", command[0], *shrink(*command)] if command else shrink_script(text)
+            process = launch([sys.executable, *arguments])
             _, errors = process.communicate()
-            assert process.returncode == 0, errors
-        else:
-            command, arguments = split_command(text)
-            arguments = shrink(command, arguments)
-            # Double precision would hold for all later steps of the page.
-            if "--precision=float64" in arguments or command == "convergence":
-                process = launch([sys.executable, "-m", "ddjax", command, *arguments])
-                _, errors = process.communicate()
-                assert process.returncode == 0, errors
-            else:
-                assert run_command(command, arguments, shipped) == 0, text
+            assert process.returncode == 0, f"{text}: {errors}"
 
 
 @pytest.mark.second_tier("docs")

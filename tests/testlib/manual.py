@@ -26,18 +26,14 @@ NOT_RUN = {
     r"encoders\.npz": "needs six models; benchmarks/encoders.py runs it, and test_encoders.py a small version",
     r"^ddjax plots \S+ runs/readme": "draws such an experiment, as benchmarks/pictures.py does",
 }
-# Flags that replace those of a command, or are added to it.
 _SHORT = {"rounds": 2, "eval_every": 1}
-SMALL = {
-    "train": _SHORT,
-    "sweep": _SHORT | {"seeds": 1},
-    "advise": {"algorithm": "dsgd", "learning_rate": 0.1, "local_steps": 1, "steps": 2, "seeds": 2},
-    "convergence": {"devices": 4, "points": 10},
-    "benchmark": {"devices": 4, "repeats": 1, "seconds": 0.01, "host_devices": 1},
-}
+# Keywords that replace those of a call in Python, or are added to it.
+SMALL = {"train": _SHORT, "sweep": _SHORT | {"seeds": 1}, "convergence": {"points": 10}}
+# A command → the flag that shortens it; everything else stays as printed.
+FEWER_ROUNDS = {"train": "--rounds=2", "sweep": "--rounds=2", "advise": "--steps=8", "convergence": "--rounds=200"}
+FEWER_ROUNDS["benchmark"] = "--seconds=0.01"
 # A script of the manual → the flags that are added to its command.
 SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4", "--steps=4", "--seeds=2"]}
-MOST_DEVICES = 200
 # A figure that needs several values of a list → one that does not; `test_report.py` draws the former.
 SMALL_FIGURES = {"accuracy_vs_devices": "accuracy_vs_bytes"}
 # Names that need a download, and the generated files that stand in for them.
@@ -105,20 +101,12 @@ def shrink_script(text):
 
 
 def shrink(command, arguments):
-    """The arguments with which a test runs a command: two rounds, one seed, and the last value of each list."""
+    """The arguments with which a test runs a command: the printed ones, with fewer rounds and without downloads."""
     arguments = [re.sub("|".join(STAND_INS), lambda name: STAND_INS[name[0]], argument) for argument in arguments]
-    if command in ("report", "plots"):  # no list of the sweep has several values that could lie on an axis
-        omitted = ("--where=", "--x=") if command == "report" else ("--where=",)
-        return [argument for argument in arguments if not argument.startswith(omitted)]
-    if command not in SMALL or "--resume" in arguments:
+    if command not in FEWER_ROUNDS or "--resume" in arguments:
         return arguments
-    grids = [argument for argument in arguments if argument.startswith("--grid=")]  # first, so that SMALL overrides
-    flags = dict(argument[2:].partition("=")[::2] for argument in arguments if argument not in grids)
-    if command != "train":
-        flags = {name: value.rpartition(",")[2] for name, value in flags.items()}
-    if int(flags.get("devices", 0)) > MOST_DEVICES:
-        flags["devices"] = 20
-    return grids + [f"--{name}={value}".removesuffix("=") for name, value in (flags | SMALL[command]).items()]
+    flag = FEWER_ROUNDS[command]
+    return [*(argument for argument in arguments if argument.partition("=")[0] != flag.partition("=")[0]), flag]
 
 
 def shrink_block(text):
@@ -187,7 +175,7 @@ _INPUTS = {
     "fashion_mnist": lambda: _write_images("fashion_mnist", (28, 28)),
     # The Flax tutorial holds out more images than the file above has, so this entry replaces that file.
     '"eval_examples": 2000': lambda: _write_images("fashion_mnist", (28, 28), count=3000, tests=2000),
-    "--eval_examples=1000": lambda: _write_images("fashion_mnist", (28, 28), tests=1000),
+    "--eval_examples=1000": lambda: _write_images("fashion_mnist", (28, 28), count=60_000, tests=1000),
     "=cifar10": lambda: _write_images("cifar10", (32, 32, 3)),
     "=femnist": lambda: _write_images("writers", (28, 28), owner=np.arange(2000) % 200),
     "split.json": lambda: Path("split.json").write_text(json.dumps(np.arange(2000).reshape(20, -1).tolist()), "utf-8"),
