@@ -129,7 +129,7 @@ class Report:
             in another setting, that setting is added to `rows`. Here and in `columns`, `model` splits a mean score by
             architecture.
           columns: settings whose values define the columns. The default is the data and privacy settings that vary
-            between runs, and the numeric setting `x`.
+            between runs, and the report's numeric setting `x`.
           metric: column of the results, such as `accuracy_private_mean`, whose value after the last round is shown. The
             default is the mean accuracy or the mean squared error. `rounds`, `bytes` and `time` give the cost of
             reaching `target`.
@@ -141,7 +141,8 @@ class Report:
           decimals: number of decimals; by default, one for percentages, and otherwise about three significant digits.
           numbers: whether to return numbers instead of formatted strings. The result then has one row per table cell,
             with the columns `row`, `column`, `mean`, `spread`, `seeds`, `diverged`, `failed` and `best`. A cell is best
-            if it beats every other in its column, in a t-test paired by seed at the level 0.05.
+            if it beats every other in its column, in a t-test paired by seed at the level 0.05. With a target,
+            `fell_below` counts the seeds that met it and missed it later.
           higher_is_better: the direction of the metric. Without it, no cell is best in a column that you have added.
 
         Raises:

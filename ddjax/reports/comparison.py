@@ -16,19 +16,19 @@ from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
 from ddjax.reports.labels import describe_labels, name_setting, setting_title, values_as_run
 from ddjax.reports.notes import describe_end, describe_hidden_causes, describe_samples
-from ddjax.reports.quantities import describe_column, find_column, find_sign, title_column
+from ddjax.reports.quantities import describe_column, find_column, find_sign, is_cost, title_column
 from ddjax.reports.read import RULE_TITLE, TITLE, VERSION, ResultTable
 from ddjax.reports.tables import Table, escape_latex
 from ddjax.reports.targets import (
     LACKS_EVALUATIONS,
     Target,
     bound_cost_to_target,
+    describe_reaching,
     describe_relapse,
     find_relapses,
     format_target,
     lacks_evaluations,
     list_scored_runs,
-    name_target_score,
     with_target,
 )
 from ddjax.reports.variables import find_variable
@@ -239,6 +239,8 @@ def compare_runs(
         marks.append("A dash means that some run missed the target.")
     if bounds is not None and bounds["is_first"].any():
         marks.append("Some runs met the target at their first evaluation, so their costs may be far lower.")
+    if goal is not None and (bound_cost_to_target(sweep, "round", goal)["most"] == 0).any():
+        marks.append("Some runs met the target before their first round.")
     if any(text.endswith("‡") for text in texts.values()):
         marks.append(f"‡ Some run {describe_relapse(sweep)}.")
     if lacking:
@@ -261,8 +263,7 @@ def _favors_more_work(sweep: ResultTable, measured: _Metric, work: pd.DataFrame)
     """Return whether a row could lead only because its rounds have more work; bytes and time are costs of their own."""
     if measured.column == "round":
         return is_unequal(work)
-    is_cost = measured.column.startswith(("megabytes", "bytes_", *simulated_cost_labels(sweep.evaluations)))
-    return not is_cost and is_unequal(work, in_total=True)
+    return not is_cost(sweep, measured.column) and is_unequal(work, in_total=True)
 
 
 def _summarize_cell(runs: pd.DataFrame, spread: str, has_target: bool) -> dict[str, Any]:
@@ -303,8 +304,8 @@ def _measure_runs(sweep: ResultTable, metric: str, target: float | str | None) -
         return _measure_cost(sweep, *costs[metric], _find_highest_target(sweep) if target is None else sweep.targets[0])
     column = find_column(sweep, metric, "metric", costs)
     if target is not None:
-        example = f"{column}:{sweep.targets[0]:g}"
-        raise InputError(f"a target needs the metric rounds, bytes or time; name its score in it, as in {example!r}")
+        example = f"metric='rounds' and target='{sweep.target_score or column}:{sweep.targets[0]:g}'"
+        raise InputError(f"a target needs the metric rounds, bytes or time, as with {example}")
     quantity = describe_column(sweep, column)
     name = title_column(sweep, column)
     heading = name[:1].upper() + name[1:]
@@ -342,7 +343,7 @@ def _measure_cost(sweep: ResultTable, column: str, name: str, target: Target | N
         raise InputError(f"{LACKS_EVALUATIONS.lower()}; give all rows of each run")
     first = bound_cost_to_target(sweep, column, target)["most"]
     scored = totals.index.intersection(list_scored_runs(sweep))
-    when = f"until the {name_target_score(sweep)} first reaches {_describe_target(sweep, target)}"
+    when = describe_reaching(sweep, _describe_target(sweep, target))
     return _Metric(column, first.reindex(scored), name, when if is_whole else f"{when}, up to {end}", -1, target)
 
 

@@ -78,6 +78,11 @@ def find_sign(results: ResultTable, column: str) -> int:
     return -1 if column in simulated_cost_labels(results.evaluations) else find_direction(column) or 0
 
 
+def is_cost(results: ResultTable, column: str) -> bool:
+    """Return whether a column counts traffic, simulated time or energy."""
+    return column.startswith(("megabytes", "bytes_", *simulated_cost_labels(results.evaluations)))
+
+
 def find_column(results: ResultTable, name: str, kind: str, further: Iterable[str] = ()) -> str:
     """Return the column of the evaluations that a user means by a name, or by none.
 

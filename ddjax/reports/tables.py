@@ -14,7 +14,7 @@ from ddjax.registry import partition_spec
 from ddjax.reports.curves import Curves
 from ddjax.reports.decided import show_decided
 from ddjax.reports.labels import describe_absence, name_setting, setting_title
-from ddjax.reports.quantities import describe_column
+from ddjax.reports.quantities import describe_column, title_column
 from ddjax.reports.read import ResultTable
 from ddjax.reports.targets import find_relapses
 from ddjax.settings.conditions import PRIVACY
@@ -132,7 +132,8 @@ def _results_table(sweep: ResultTable, curves: Curves, summary: pd.DataFrame, go
     headings = {name: measure.heading for name, measure in sweep.measures.items()}
     time = headings.pop("time")
     headings = {name: heading for name, heading in headings.items() if summary[name].notna().any()}
-    bytes_to = {f"to {goal:g}": " ".join(filter(None, ["MB to", sweep.target_score, f"{goal:g}"])) for goal in goals}
+    score = f" {title_column(sweep, sweep.target_score)}" if sweep.target_score else ""
+    bytes_to = {f"to {goal:g}": f"MB to {goal:g}{score}" for goal in goals}
     if "devices_harmed" in summary:
         headings["devices_harmed"] = "devices_harmed"
     columns = {**headings, "megabytes": "MB/device", **bytes_to, "time": time}
@@ -186,7 +187,7 @@ def _settings_table(sweep: ResultTable, curves: Curves) -> Table:
     as_run = show_decided(runs, sweep.names)
     fields = builtin_fields(Settings)
     titles = runs["curve"].map(lambda curve: legend_title(curves.labels[curve]))
-    in_legend = ("algorithm", LABEL) if curves.notes else curves.naming
+    in_legend = [LABEL] if LABEL in curves.naming else curves.naming
     rows = []
     for name in sweep.names:
         field = fields.get(name)

@@ -9,7 +9,7 @@ from ddjax.errors import InputError
 from ddjax.figures.panels import Line, Panel
 from ddjax.reports.curves import Curves, silent_curves
 from ddjax.reports.labels import setting_title
-from ddjax.reports.quantities import Quantity, describe_column, find_column, find_sign, title_column
+from ddjax.reports.quantities import Quantity, describe_column, find_column, find_sign, is_cost, title_column
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.reports.tracing import describe_setting_axis, trace_final_values
 from ddjax.settings.titles import legend_title
@@ -39,6 +39,8 @@ def with_target(results: ResultTable, target: float | str) -> ResultTable:
     """
     name, _, text = str(target).rpartition(":")
     column = find_column(results, name or results.target_score, "score of the target")
+    if is_cost(results, column):
+        raise InputError(f"{column} is a cost, but a target needs a score, as in accuracy_min:0.6")
     value = float(pd.to_numeric(text, errors="coerce"))
     if not math.isfinite(value):
         raise InputError(f"a target is a number, or a score and a number as in accuracy_min:0.6; got {target!r}")
@@ -51,9 +53,11 @@ def _find_score(results: ResultTable) -> str:
     return results.target_score or f"{results.metric}_mean"
 
 
-def name_target_score(results: ResultTable) -> str:
-    """Return the words for the score that the targets are for, such as `test accuracy`."""
-    return title_column(results, results.target_score) if results.target_score else results.measured
+def describe_reaching(results: ResultTable, value: str) -> str:
+    """Return words such as `until the test accuracy first reaches 80 %`."""
+    score = title_column(results, results.target_score) if results.target_score else results.measured
+    verb = "falls to" if find_sign(results, _find_score(results)) < 0 else "reaches"
+    return f"until the {score} first {verb} {value}"
 
 
 def format_target(results: ResultTable, value: float) -> str:
@@ -122,8 +126,7 @@ def trace_traffic_to_target(results: ResultTable, curves: Curves, target: float,
     score = title_column(results, _find_score(results))
     description = (
         "Bytes sent by all devices and any server, including the reference sets, divided by the number of devices, "
-        f"until the {name_target_score(results)} first reaches {value}. A point is drawn only where every seed met "
-        "this target."
+        f"{describe_reaching(results, value)}. A point is drawn only where every seed met this target."
     )
     y = Quantity(column, f"MB per device to {value} {score}", True, description, is_cost=True)
     silent = silent_curves(curves.cells)

@@ -4,7 +4,11 @@
 
 A device averages each weight over the neighbours that have it, and trains the weights of its own mask. It then drops
 its smallest weights, and adds those with the largest gradients. A message has the weights of the mask, and a bit for
-each parameter. Running statistics stay on their device. The authors also clip the norm of each gradient to 10.
+each parameter. As in the authors' code, a device sends the mask with which it has trained, `earlier_masks`, and applies
+its new mask after averaging. The dense gradient comes from one further step, which is counted and then discarded.
+
+The mean is uniform, whatever the mixing weights are. Running statistics stay on their device. Unlike the authors' code,
+this recipe does not clip gradients to the norm 10.
 """
 
 import dataclasses

@@ -83,11 +83,13 @@ def test_an_answer_returns_to_the_device_that_has_asked():
 
 def test_each_answer_is_compressed_on_its_own_and_a_device_keeps_its_own_exactly():
     net = open_net("ring", compressor=compressor("sign"))
-    values, _ = net.answer(address(net), mask=np.arange(DEVICES) > 0)
+    values, weights = net.answer(address(net), mask=np.arange(DEVICES) > 0)
+    close(weights.sum(1).ravel(), np.ones(DEVICES))
     exact = address(net, PAIRS.swapaxes(0, 1))
     signs = np.sign(exact) * np.abs(exact).mean((2, 3), keepdims=True)
-    signs[:, 0] = exact[:, 0]
-    close(values, signs * (np.asarray(net.neighbors) > 0)[..., None, None])
+    expected = signs * (np.asarray(net.neighbors) > 0)[..., None, None]
+    expected[:, 0] = exact[:, 0]
+    close(values, expected)
     assert tabulate_bytes(net).sum() == 2 * (DEVICES - 1) * (2 + 4)
 
 
@@ -125,7 +127,7 @@ def ask(net):
         (lambda net: net.distill(jnp.roll(net.answer(ask(net))[0].mean(1), 1, 0)), {}, "without a message"),
         (lambda net: net.answer(x := ask(net), mask=x.mean() > 0), {}, "without a message"),
         (lambda net: net.answer(ask(net)), {"topology": "directed_ring"}, "undirected"),
-        (lambda net: net.answer(net.predict()), {}, r"axes \[4, 3\] .* server=True"),
+        (lambda net: net.answer(net.predict()), {}, r"begin with \[4, 3\].* server=True"),
         (lambda net: net.answer(ask(net), mask=np.ones(5, bool)), {}, r"Booleans \[4\], \[4, 3\]"),
         (lambda net: net.answer(ask(net)), {"mixing": "median"}, "bypass the mixer"),
     ],

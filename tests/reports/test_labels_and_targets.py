@@ -39,7 +39,7 @@ RESULTS = tabulate()
     [
         ("accuracy_average_model:0.5", ["5.00", "10.00", "7.00", "–"], "average model first reaches 50 %"),
         ("accuracy_min:0.25", ["7.00", "–", "9.00", "–"], "worst device's accuracy first reaches 25 %"),
-        ("loss:0.65", ["5.00", "9.00", "6.00", "–"], "loss first reaches 0.65"),
+        ("loss:0.65", ["5.00", "9.00", "6.00", "–"], "loss first falls to 0.65"),
         ("my_error:0.65", ["5.00", "9.00", "6.00", "–"], "my error first reaches 0.65"),
         (0.35, ["5.00", "9.00", "6.00", "–"], "test accuracy first reaches 35 %"),
     ],
@@ -62,7 +62,8 @@ def test_the_figure_of_the_traffic_follows_the_target():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"metric": "accuracy_min", "target": 0.6}, "as in 'accuracy_min:0.6'"),
+        ({"metric": "accuracy_min", "target": 0.6}, "metric='rounds' and target='accuracy_min:0.6'"),
+        ({"metric": "rounds", "target": "bytes_sent_total:1000"}, "is a cost"),
         ({"metric": "rounds", "target": "accuracy_mni:0.6"}, "did you mean 'accuracy_min'"),
         ({"metric": "rounds", "target": "accuracy_min:60"}, r"fraction in \(0, 1\]"),
         ({"metric": "rounds", "target": "accuracy_min"}, "a score and a number"),

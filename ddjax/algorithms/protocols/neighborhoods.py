@@ -9,6 +9,7 @@ from ddjax.errors import InputError
 from ddjax.networks import Network, NetworkRound
 from ddjax.networks.faults import all_symmetric
 from ddjax.networks.network import merge_inboxes
+from ddjax.stacked import expand_like
 
 
 class Neighborhoods(NamedTuple):
@@ -27,11 +28,6 @@ class Neighborhoods(NamedTuple):
         """Booleans `[N, d]`, the places that have a neighbour."""
         return self.neighbors != self.neighbors[:, :1]
 
-    @property
-    def is_open(self) -> jax.Array:
-        """Booleans `[N, d]`, a device's own place and those at which messages arrive."""
-        return (self.weights != 0).at[:, 0].set(True)
-
     def exchange(self, own: jax.Array, messages: jax.Array) -> jax.Array:
         """Return what the devices have `[N, d, …]` after their messages have crossed the links of an undirected graph.
 
@@ -46,6 +42,16 @@ class Neighborhoods(NamedTuple):
         by_receiver = jnp.lexsort((senders, receivers))
         opposite = jnp.zeros_like(by_sender).at[by_receiver].set(by_sender)
         return jnp.concatenate([own, messages[opposite.reshape(self.neighbors[:, 1:].shape)]], 1)
+
+    def weigh_arrivals(self, marks: jax.Array) -> tuple[jax.Array, jax.Array]:
+        """Return which messages or rows arrive if the senders have these `marks`, and their weights."""
+        is_open = (self.weights != 0).at[:, 0].set(True)
+        arrived = self.exchange(marks[:, :1], list_outgoing(marks)) & expand_like(is_open, marks)
+        if marks.ndim > 2:
+            return arrived, arrived * expand_like(self.weights, marks)
+        arrived = arrived.at[:, 0].set(True)
+        unused = (~arrived * self.weights).sum(1)
+        return arrived, (arrived * self.weights).at[:, 0].add(unused)
 
     def list_senders(self) -> jax.Array:
         """Return the owner of each entry of `list_outgoing`."""

@@ -189,7 +189,8 @@ class MessageOperations:
         Without a graph, or with `server`, the server sends `x` `[N, …]`, or `[1, …]` for all devices, and the result is
         `[N, …]`, as in `broadcast`. Otherwise, device `n` sends `x[n, j]` to `neighbors[n, j]`. The result is then a
         pair of values `[N, d, …]` and weights, as in `gather`: place `j` has what that neighbour has sent to `n`, and
-        place 0 has `x[n, 0]`. The graph must be undirected.
+        place 0 has `x[n, 0]`. The weight of a message that is lost or not sent moves to place 0. A mask of rows also
+        applies to place 0, and moves no weight. The graph must be undirected, and the mixer `average`.
         """
         if server or not self._setup.has_graph:
             return self._send_down(x, self._read_mask(mask, 2), group, name)
@@ -228,8 +229,8 @@ class MessageOperations:
         marks = places.read_mask(mask)
         if (shapes := {leaf.shape[: marks.ndim] for leaf in jax.tree.leaves(x)}) != {marks.shape}:
             raise InputError(
-                f"answers to neighbours must begin with the axes {[*marks.shape]} of net.gather's result, got "
-                f"{[*map(list, shapes)]}; for answers of the server, give server=True"
+                f"answers need a row for each entry of net.neighbors, so their axes must begin with {[*marks.shape]}, "
+                f"but got {', '.join(str([*shape]) for shape in shapes)}; for answers of the server, give server=True"
             )
         outgoing = jax.tree.map(list_outgoing, x)
         sent = list_outgoing(marks)
@@ -239,8 +240,7 @@ class MessageOperations:
             received = places.is_link * places.exchange(jnp.zeros((len(marks), 1), counts.dtype), counts)
             self._count("peer", messages[form], self._network.sent.count_by_link(places.neighbors, received), Reply)
         decoded = self._apply_attack(decoded, places.list_senders())
-        arrived = places.exchange(marks[:, :1], sent) & expand_like(places.is_open, marks)
-        weights = arrived * expand_like(places.weights, marks).astype(working_dtype())
+        arrived, weights = places.weigh_arrivals(marks)
 
         def receive(exact: jax.Array, leaf: jax.Array) -> jax.Array:
             return fill_outside(arrived, places.exchange(exact[:, :1], leaf), 0)
