@@ -2,10 +2,12 @@
 
 import contextlib
 import ctypes
+import gc
 import os
 import platform
 import re
 import stat
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +24,8 @@ _CPUS = Path("/proc/cpuinfo")
 _TRIM_THRESHOLD = -1
 _TOP_PAD = -2
 _MMAP_THRESHOLD = -3
+_LARGE_COPY = 2**26  # bytes, beside which a garbage collection takes little time
+_keeps_freed_memory = threading.Event()  # glibc does not tell its options
 
 
 def read_xla_flags() -> str:
@@ -123,6 +127,7 @@ def keep_freed_memory() -> None:
 
     Otherwise, the operating system keeps clearing new pages, which takes a fifth of a short run with `cnn`.
     """
+    _keeps_freed_memory.set()
     _call_glibc("mallopt", _TRIM_THRESHOLD, 2**31 - 1)
     _call_glibc("mallopt", _TOP_PAD, 2**26)
     for threshold in (2**25, 2**31 - 1):  # glibc before 2.35 refuses the second
@@ -149,6 +154,27 @@ def shrink_arenas(own_process: bool) -> Iterator[None]:
     finally:
         release_freed_memory()
         if own_process:
+            keep_freed_memory()
+
+
+@contextlib.contextmanager
+def make_room_for_copies(size: int) -> Iterator[None]:
+    """Keep the copies of `size` bytes that a `with` block makes from adding up over its repetitions.
+
+    After `keep_freed_memory`, each thread of a library would keep its largest buffers, and reference cycles can hold
+    the copies of the last repetition.
+    """
+    is_large = size >= _LARGE_COPY
+    maps_buffers = is_large and _keeps_freed_memory.is_set()
+    if is_large:
+        gc.collect()
+        _call_glibc("malloc_trim", 0)
+    if maps_buffers:
+        _call_glibc("mallopt", _MMAP_THRESHOLD, 2**20)
+    try:
+        yield
+    finally:
+        if maps_buffers:
             keep_freed_memory()
 
 

@@ -22,6 +22,7 @@ import numpy as np
 
 from ddjax.backend import sharding
 from ddjax.backend.checksums import find_damage, write_checksums
+from ddjax.backend.host import make_room_for_copies
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.retries import FULL_DISK
 from ddjax.errors import InputError, explain_long_path
@@ -217,7 +218,7 @@ def write_checkpoint(
     folder = Path(manager.directory) / str(step)
     is_saved = False
     try:
-        with _transfer_quietly():
+        with make_room_for_copies(sum(array.nbytes for array in arrays.values())), _transfer_quietly():
             content = args.Composite(state=args.StandardSave(arrays), progress=args.JsonSave(progress))
             is_saved = manager.save(step, args=content)
             manager.wait_until_finished()
