@@ -26,7 +26,7 @@ SKELETONS = {
 
 
 def test_there_is_one_for_each_kind_of_part():
-    assert len(SKELETONS) == 19
+    assert len(SKELETONS) == 20
 
 
 @pytest.mark.second_tier("docs")

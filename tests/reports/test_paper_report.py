@@ -152,7 +152,7 @@ def test_a_tuned_sweep_gives_one_report_from_its_table_and_from_its_folder(tmp_p
         ({"rows": "algoritm"}, "did you mean 'algorithm'"),
         ({"metric": "acuracy"}, "did you mean 'accuracy"),
         ({"metric": "time"}, "needs runs with one --clock"),
-        ({"metric": "rounds", "target": 80}, r"accuracy in \(0, 1\]"),
+        ({"metric": "rounds", "target": 80}, r"fraction in \(0, 1\]"),
         ({"metric": ["loss", "bytes"]}, "shows one metric"),
         ({"spread": "sem"}, "unknown spread"),
     ],
