@@ -1,6 +1,7 @@
 """Fingerprint of what a whole round computes, for a user's code that cannot be traced alone, such as an algorithm.
 
-The trace includes ddjax's own code, so it says something only about work that the same version has stored.
+The trace includes ddjax's own code, so it says something only about work that the same version and revision
+have stored.
 """
 
 import dataclasses
@@ -30,7 +31,7 @@ from ddjax.settings.settings import Settings
 from ddjax.simulation.faults import with_faults
 from ddjax.simulation.selection import SELECTIONS
 from ddjax.types import Algorithm, Problem
-from ddjax.version import __version__
+from ddjax.version import REVISION, __version__
 
 # A run may continue with more rounds and with other execution strategies.
 _STAND_INS: dict[str, Any] = {"rounds": 1000, "device_chunk": 1, "convolution": "native", "micro_batch": 0}
@@ -73,7 +74,7 @@ class RoundTracer(NamedTuple):
         parameters, on which that code may branch.
         """
         shapes = [(jax.tree_util.keystr(path), leaf.shape) for path, leaf in jax.tree.leaves_with_path(self.shapes)]
-        context: list[Any] = [__version__, describe_backend()["backend"], self.settings.precision]
+        context: list[Any] = [__version__, REVISION, describe_backend()["backend"], self.settings.precision]
         context += [shapes, sorted(self.values)]
         try:
             fingerprint = compute_once((RoundTracer, ObjectKey(self.blueprint), str(shapes)), self._trace_any_values)

@@ -159,6 +159,25 @@ def test_a_device_may_take_the_copy_of_another_only_if_none_can_miss_it(choose, 
         build(**settings, **fault)
 
 
+@pytest.mark.slow
+def test_a_protocol_resumes_after_an_earlier_revision_has_traced_its_round_otherwise(tmp_path):
+    @ddjax.protocol(reference="none", graph=True)
+    def gathers(state, net):
+        net.train()
+        (group,) = net.devices
+        params = jax.tree.map(lambda x, weights: (weights * x).sum(1), *net.gather(group.params))
+        net.devices = [group._replace(params=params)]
+
+    settings = SMALL | {"algorithm": gathers, "output_dir": tmp_path, "verbose": False}
+    settings |= {"eval_every": 1, "checkpoint_every": 1}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ddjax.changes.round_traces.REVISION", 15)
+        patch.setattr("ddjax.experiments.construction.factory.state_largest_degree", lambda topology: topology)
+        ddjax.train(**settings | {"rounds": 1})
+    resumed = ddjax.train(**settings, resume=True)
+    assert resumed.summary["accuracy_mean"] == pytest.approx(build(**SMALL, algorithm="dsgd").run()[-1].score.mean())
+
+
 ON_TWO_CORES = """
 import jax, numpy as np, ddjax
 jax.config.update("jax_num_cpu_devices", 2)
