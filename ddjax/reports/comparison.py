@@ -201,7 +201,7 @@ def compare_runs(
         sweep, curves, _parse_names(sweep, rows), None if columns is None else _parse_names(sweep, columns)
     )
     runs["row"] = _title_rows(runs, row_names)
-    marks = []
+    marks: list[str] = []
     if LABEL in row_names and {*_parse_names(sweep, rows)} <= {"algorithm", LABEL}:
         runs["row"], marks = _keep_unique_labels(runs[LABEL], runs["row"])
     cells = []

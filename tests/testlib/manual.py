@@ -29,9 +29,14 @@ NOT_RUN = {
 _SHORT = {"rounds": 2, "eval_every": 1}
 # Keywords that replace those of a call in Python, or are added to it.
 SMALL = {"train": _SHORT, "sweep": _SHORT | {"seeds": 1}, "convergence": {"points": 10}}
-# A command → the flag that shortens it; everything else stays as printed.
-FEWER_ROUNDS = {"train": "--rounds=2", "sweep": "--rounds=2", "advise": "--steps=8", "convergence": "--rounds=200"}
-FEWER_ROUNDS["benchmark"] = "--seconds=0.01"
+# A command → the flags that shorten it; everything else stays as printed.
+FEWER_ROUNDS = {
+    "train": {"--rounds": 2},
+    "sweep": {"--rounds": 2},
+    "advise": {"--steps": 8},
+    "convergence": {"--rounds": 200},
+    "benchmark": {"--seconds": 0.01, "--repeats": 1},
+}
 # A script of the manual → the flags that are added to its command.
 SMALL_SCRIPTS = {"sweep_devices.py": ["--devices=4", "--steps=4", "--seeds=2"]}
 # A figure that needs several values of a list → one that does not; `test_report.py` draws the former.
@@ -105,8 +110,9 @@ def shrink(command, arguments):
     arguments = [re.sub("|".join(STAND_INS), lambda name: STAND_INS[name[0]], argument) for argument in arguments]
     if command not in FEWER_ROUNDS or "--resume" in arguments:
         return arguments
-    flag = FEWER_ROUNDS[command]
-    return [*(argument for argument in arguments if argument.partition("=")[0] != flag.partition("=")[0]), flag]
+    flags = FEWER_ROUNDS[command]
+    kept = [argument for argument in arguments if argument.partition("=")[0] not in flags]
+    return [*kept, *(f"{flag}={value}" for flag, value in flags.items())]
 
 
 def shrink_block(text):

@@ -174,8 +174,9 @@ class MessageOperations:
             if not has_graph:
                 weights = marks / jnp.maximum(marks.sum(0), 1)
                 return fill_outside(arrived, leaf, 0)[None], expand_like(weights, leaf)[None]
-            rows = [array.reshape(len(leaf), marks[0].size, -1) for array in (exact, leaf, marks)]
-            values, weights = deliver(self._network, False, *rows, inboxes=inboxes)
+            shape = len(leaf), marks[0].size, -1
+            rows = exact.reshape(shape), leaf.reshape(shape), marks.reshape(shape)
+            values, weights = deliver(self._network, False, *rows, inboxes)
             values = values.reshape(*values.shape[:2], *leaf.shape[1:])
             return values, expand_like(weights.reshape(*values.shape[:2], *marks.shape[1:]), values)
 
