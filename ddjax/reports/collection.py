@@ -132,7 +132,7 @@ class Report:
             between runs, and the report's numeric setting `x`.
           metric: column of the results, such as `accuracy_private_mean`, whose value after the last round is shown. The
             default is the mean accuracy or the mean squared error. `rounds`, `bytes` and `time` give the cost of
-            reaching `target`.
+            reaching `target`. With a score and a `target`, the table has the rounds until that score reaches it.
           target: a column of the results and the value that it must reach, as in `accuracy_average_model:0.6`, or only
             a value for the mean score. The default is the report's `target`, or else its highest `target_accuracy`.
             If there is no target, the table gives the costs of whole runs.

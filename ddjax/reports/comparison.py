@@ -181,6 +181,11 @@ def compare_runs(
     check_spread(spread)
     if decimals is not None and not 0 <= decimals <= _MOST_DECIMALS:
         raise InputError(f"decimals must lie between 0 and {_MOST_DECIMALS}, got {decimals}")
+    if target is not None and metric not in ("time", *_list_costs(sweep)):  # the metric is the target's score
+        if metric and ":" in str(target):
+            raise InputError(f"the target {target!r} names its score, so the metric must be rounds, bytes or time")
+        target = f"{metric}:{target}".removeprefix(":")
+        metric = "rounds"
     if target is not None:
         sweep = with_target(sweep, target)
     measured = _measure_runs(sweep, metric, target)
@@ -293,19 +298,22 @@ def _choose_decimals(quantity: str, means: pd.Series) -> list[int]:
     return [max(common, min(count_decimals(mean, 2), _MOST_DECIMALS)) for mean in means.abs()]
 
 
-def _measure_runs(sweep: ResultTable, metric: str, target: float | str | None) -> _Metric:
+def _list_costs(sweep: ResultTable) -> dict[str, tuple[str, str]]:
+    """Return metric → its column and its heading, for the rounds, the traffic and the time of each clock."""
     times = [name for name in simulated_cost_labels(sweep.evaluations) if name.startswith("seconds_")]
     costs = {"rounds": ("round", "Rounds"), "bytes": ("megabytes", "MB per device")}
     costs |= {name: (name, f"Simulated seconds on {name.removeprefix('seconds_')}") for name in times}
-    costs |= {"time": costs[times[0]]} if len(times) == 1 else {}
-    if metric == "time" and len(times) != 1:
+    return costs | ({"time": costs[times[0]]} if len(times) == 1 else {})
+
+
+def _measure_runs(sweep: ResultTable, metric: str, target: float | str | None) -> _Metric:
+    costs = _list_costs(sweep)
+    if metric == "time" and metric not in costs:
+        times = [name for name in costs if name.startswith("seconds_")]
         raise InputError(f"the metric time needs runs with one --clock; these have {', '.join(times) or 'none'}")
     if metric in costs:
         return _measure_cost(sweep, *costs[metric], _find_highest_target(sweep) if target is None else sweep.targets[0])
     column = find_column(sweep, metric, "metric", costs)
-    if target is not None:
-        example = f"metric='rounds' and target='{sweep.target_score or column}:{sweep.targets[0]:g}'"
-        raise InputError(f"a target needs the metric rounds, bytes or time, as with {example}")
     quantity = describe_column(sweep, column)
     name = title_column(sweep, column)
     heading = name[:1].upper() + name[1:]

@@ -53,6 +53,13 @@ def test_a_table_gives_the_cost_until_any_score_reaches_its_target(target, cells
     assert ("lack this score" in rounds.attrs["caption"]) == ("average" in words)
 
 
+def test_a_score_with_a_target_stands_for_the_rounds_until_it_is_reached():
+    report = ddjax.report(RESULTS)
+    expected = report.markdown(metric="rounds", target="accuracy_min:0.25")
+    assert report.markdown(metric="accuracy_min", target=0.25) == expected
+    assert report.markdown(target="accuracy_min:0.25") == expected
+
+
 def test_the_figure_of_the_traffic_follows_the_target():
     figure = ddjax.report(RESULTS, target="accuracy_average_model:0.5").figure("bytes_to_target_vs_curves")
     assert {x for line in figure.axes[0].lines for x in line.get_xdata()} == {5, 7, 10}
@@ -62,7 +69,7 @@ def test_the_figure_of_the_traffic_follows_the_target():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"metric": "accuracy_min", "target": 0.6}, "metric='rounds' and target='accuracy_min:0.6'"),
+        ({"metric": "loss", "target": "accuracy_min:0.6"}, "must be rounds, bytes or time"),
         ({"metric": "rounds", "target": "bytes_sent_total:1000"}, "is a cost"),
         ({"metric": "rounds", "target": "accuracy_mni:0.6"}, "did you mean 'accuracy_min'"),
         ({"metric": "rounds", "target": "accuracy_min:60"}, r"fraction in \(0, 1\]"),
