@@ -84,15 +84,15 @@ def assign_looks(
     return looks
 
 
-def _find_free_look(wanted: Look, earlier: Sequence[Look]) -> Look:
-    """Return the `wanted` look, with the next marker or else the next colour if an earlier look has both of these."""
-    taken = {(look.color, look.marker) for look in earlier}
+def _find_free_look(preferred: Look, earlier: Sequence[Look]) -> Look:
+    """Return the `preferred` look, with the next marker or else the next colour if an earlier look has both."""
+    used_pairs = {(look.color, look.marker) for look in earlier}
     for shift, step in itertools.product(range(len(COLORS)), range(len(MARKERS))):
-        color = (wanted.color + shift) % len(COLORS)
-        marker = (wanted.marker + step) % len(MARKERS)
-        if (color, marker) not in taken:
-            return wanted._replace(color=color, marker=marker)
-    return wanted
+        color = (preferred.color + shift) % len(COLORS)
+        marker = (preferred.marker + step) % len(MARKERS)
+        if (color, marker) not in used_pairs:
+            return preferred._replace(color=color, marker=marker)
+    return preferred
 
 
 def separate_dashes(looks: Sequence[Look], unmarked: Collection[int]) -> list[Look]:

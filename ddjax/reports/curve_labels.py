@@ -82,15 +82,15 @@ def keep_unique_labels(parts: list[dict[str, str]], chosen: Sequence[str]) -> tu
       The new parts, and a sentence with the settings that they have lost.
     """
     labels = [texts.get(LABEL) for texts in parts]
-    kept = []
+    new_parts = []
     details = {}
     for label, texts in zip(labels, parts, strict=True):
         is_unique = label and labels.count(label) == 1
         moved = [name for name in texts if is_unique and name not in ("algorithm", LABEL, *chosen)]
         if moved:
             details[texts[LABEL]] = legend_title(", ".join(texts[name] for name in moved))
-        kept.append({name: text for name, text in texts.items() if name not in moved})
-    return kept, describe_labels(details)
+        new_parts.append({name: text for name, text in texts.items() if name not in moved})
+    return new_parts, describe_labels(details)
 
 
 def join_parts(texts: Mapping[str, str]) -> str:

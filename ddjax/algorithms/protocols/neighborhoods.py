@@ -28,11 +28,11 @@ class Neighborhoods(NamedTuple):
         """Booleans `[N, d]`, the places that have a neighbour."""
         return self.neighbors != self.neighbors[:, :1]
 
-    def exchange(self, kept: jax.Array, messages: jax.Array) -> jax.Array:
+    def exchange(self, own_values: jax.Array, messages: jax.Array) -> jax.Array:
         """Return what the devices have `[N, d, …]` after their messages have crossed the links of an undirected graph.
 
         Args:
-          kept: `[N, 1, …]`, what the devices have at place 0.
+          own_values: `[N, 1, …]`, what the devices have at place 0.
           messages: `[N · (d − 1), …]`, as `list_outgoing` returns them.
         """
         receivers = list_outgoing(self.neighbors)
@@ -41,7 +41,7 @@ class Neighborhoods(NamedTuple):
         by_sender = jnp.lexsort((receivers, senders))
         by_receiver = jnp.lexsort((senders, receivers))
         opposite = jnp.zeros_like(by_sender).at[by_receiver].set(by_sender)
-        return jnp.concatenate([kept, messages[opposite.reshape(self.neighbors[:, 1:].shape)]], 1)
+        return jnp.concatenate([own_values, messages[opposite.reshape(self.neighbors[:, 1:].shape)]], 1)
 
     def weigh_arrivals(self, marks: jax.Array) -> tuple[jax.Array, jax.Array]:
         """Return which messages or rows arrive if the senders have these `marks`, and their weights."""
