@@ -26,6 +26,8 @@ ARGUMENTS = {
     "watts_strogatz": "4:0.1",
     "alternating": "ring+torus",
     "trimmed_mean": "1",
+    "per_layer": "top_k:0.5",
+    "top_classes": "2 algorithm=distillation",
     **dict.fromkeys(("top_k", "random_k"), "0.5"),
 }
 # What is quadratic, and why. A case is excused if it has all words of a key.

@@ -203,16 +203,21 @@ for shards in (1, 3):
         np.testing.assert_array_equal(np.asarray(again.x)[rows[1]], np.asarray(problem.x)[rows[0]])
 jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), *found)
 
+# The examples of a state without `devices` are spread for one group, so each architecture must fetch its own.
+import collections
+Unnamed = collections.namedtuple("Unnamed", "round models")
+def round_unnamed(key, state, problem):
+    after, info = algorithm.round(key, ddjax.types.DevicesState(*state), problem)
+    return Unnamed(*after), info
 unnamed = algorithm._replace(
-    init=lambda key, problem: {"round": np.int32(0), "models": algorithm.init(key, problem).devices},
-    round=lambda key, state, problem: algorithm.round(
-        key, algorithm.init(key, problem)._replace(devices=state["models"]), problem),
-    message_bytes=lambda problem: Traffic())
-try:
-    ddjax.Simulation(unnamed, problem, mesh=mesh)
-except ValueError as error:
-    assert "for groups of (7,) devices" in str(error), error
-    print("mixed")
+    init=lambda key, problem: Unnamed(*algorithm.init(key, problem)), round=round_unnamed,
+    predict=lambda state, x: algorithm.predict(ddjax.types.DevicesState(*state), x))
+ends = []
+for simulation in simulation, ddjax.Simulation(unnamed, problem, mesh=mesh):
+    key = jax.random.key(0)
+    ends.append(jax.tree.leaves(simulation.advance(key, simulation.init(key), simulation.zeros(), 2)[0]))
+jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), *ends)
+print("mixed")
 """
 
 
