@@ -73,7 +73,7 @@ class ProtocolOperations(MessageOperations):
     Attributes:
       devices: the present `params` and `optimizer` state, stacked for each architecture; you may assign to it.
       participants: Booleans `[N]`, the devices that the server reaches in this round.
-      population: the learners of the devices; the steps of its `train` and `train_group` count like those of `train`.
+      population: the learners of the devices; the steps of its `train` and `train_group` count as in `net.train`.
     """
 
     def __init__(self, setup: Setup, keys: RoundKeys, state: Any, problem: Problem):
