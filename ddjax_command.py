@@ -33,7 +33,7 @@ _COMMANDS = {
 def _run_command(name: str) -> int:
     """Run a command with the arguments of the process; its short help is stored by `docs/generate_reference.py`."""
     if sys.argv[1:] in (["--help"], ["-h"]):
-        invocation = runpy.run_path(str(_PACKAGE / "text/commands.py"))["command_invocation"]
+        invocation = runpy.run_path(str(_PACKAGE / "backend/commands.py"))["command_invocation"]
         text = "\n".join(json.loads((_PACKAGE / "cli/help.json").read_text("ascii"))[name])
         with contextlib.suppress(UnicodeError, OSError):  # the command itself copes with such streams
             print(

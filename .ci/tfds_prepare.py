@@ -18,9 +18,9 @@ import numpy as np
 import tensorflow_datasets as tfds
 
 import ddjax
-from ddjax.data.preprocessing.images import decode_images
-from ddjax.data.readers.tfds.decoding import read_features
-from ddjax.data.readers.tfds.metadata import read_metadata
+from ddjax.extensions.media.images import decode_images
+from ddjax.extensions.readers.tfds.decoding import read_features
+from ddjax.extensions.readers.tfds.metadata import read_metadata
 
 
 def write_download(folder: Path) -> None:

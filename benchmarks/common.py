@@ -18,7 +18,8 @@ from matplotlib.figure import Figure
 import ddjax
 from ddjax.reports.study import Study
 from ddjax.settings.titles import algorithm_title
-from ddjax.sweeps.statistics import confidence_interval, total_traffic_bytes
+from ddjax.sweeps.tables import total_traffic_bytes
+from ddjax.theory.rates import confidence_interval
 
 DOCS, RUNS = Path(__file__).resolve().parents[1] / "docs", Path("runs")
 

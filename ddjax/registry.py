@@ -3,12 +3,14 @@
 Each component is registered once, with the arguments that it takes, their allowed ranges, and the experiment settings
 that it uses. Users choose a component by a *specification*: its name followed by colon-separated arguments, such as
 `watts_strogatz:4:0.1`. To add your own component, add an `Entry` to the registry of its kind (`ddjax.mixing.MIXERS`,
-`ddjax.networks.TOPOLOGIES`, …) in a file that `--include=FILE.py` imports.
+`ddjax.networks.TOPOLOGIES`, …) in a file that `--include=FILE.py` imports. ddjax's own extensions do the same, and are
+imported when one of their entries is first looked up (see `ddjax.manifest`).
 """
 
 import contextlib
 import dataclasses
 import functools
+import importlib
 import inspect
 import math
 import pickle
@@ -19,6 +21,7 @@ from typing import Any, NamedTuple, Self, cast
 
 import cloudpickle
 
+from ddjax import manifest
 from ddjax.backend.pickles import load_code
 from ddjax.calls import read_signature
 from ddjax.errors import InputError, check_number, unknown_name_error
@@ -398,11 +401,10 @@ def _pack_entry(named: NamedObject) -> Entry | bytes:
 
 
 def _unpickle_spec(text: str, objects: Collection[tuple]) -> BoundSpec:
-    registries = {registry.kind: registry for registry in reversed(_registries)}
     components = []
     for kind, packed, digest, identity in objects:
         entry = load_code(packed) if isinstance(packed, bytes) else packed
-        components.append(NamedObject(registries[kind], entry, digest, identity))
+        components.append(NamedObject(find_registry(kind), entry, digest, identity))
     return BoundSpec(text, components)
 
 
@@ -427,7 +429,7 @@ def record_registrations(replaceable: Collection[Entry]) -> Iterator[list[NamedO
     The yielded list is filled with these components when the block ends. They may replace the entries in `replaceable`.
     If the block raises an exception, its registrations are undone.
     """
-    before = [dict(registry._entries) for registry in _registries]
+    before = [dict(registry._added) for registry in _registries]
     added = list[NamedObject]()
     outer = len(_replaceable)
     _replaceable.extend(replaceable)
@@ -437,28 +439,21 @@ def record_registrations(replaceable: Collection[Entry]) -> Iterator[list[NamedO
     finally:
         del _replaceable[outer:]
     for registry, entries in zip(_registries, before, strict=False):
-        added += [NamedObject(registry, entry) for entry in registry.entries() if entries.get(entry.name) is not entry]
+        added += [
+            NamedObject(registry, entry) for entry in registry.additions() if entries.get(entry.name) is not entry
+        ]
 
 
 @contextlib.contextmanager
 def atomic_registration() -> Iterator[None]:
     """Undo all registrations made inside the `with` block if the block raises an exception."""
-    snapshots = [dict(registry._entries) for registry in _registries]
+    snapshots = [dict(registry._added) for registry in _registries]
     try:
         yield
     except BaseException:
         for registry, entries in zip(_registries, snapshots, strict=False):
-            registry._entries = entries
+            registry._added = entries
         raise
-
-
-def mark_as_builtin() -> None:
-    """Mark all components registered so far as built-in, so that users may override them.
-
-    A registry that already has built-in entries is left unchanged.
-    """
-    for registry in _registries:
-        registry.own = registry.own or dict(registry._entries)
 
 
 def describe_overridden() -> str:
@@ -466,8 +461,8 @@ def describe_overridden() -> str:
     return ", ".join(
         f"{registry.kind} {name!r}"
         for registry in _registries
-        for name, entry in registry.own.items()
-        if registry._entries[name] is not entry
+        for name in registry.own
+        if not registry.is_builtin(name)
     )
 
 
@@ -485,6 +480,30 @@ def _executing_module() -> tuple[str, Any]:
     return frame.f_globals.get("__name__", ""), frame.f_code
 
 
+class _Builtins[E: Entry](Mapping[str, E]):
+    """ddjax's own entries of one kind. Those of the core come first; an extension is imported to get one of its own."""
+
+    def __init__(self, kind: str):
+        self.loaded: dict[str, E] = {}
+        self.modules: dict[str, str] = {}  # those that have registered the loaded entries
+        self.listed = manifest.list_entries(kind)
+
+    def __getitem__(self, name: str) -> E:
+        if name not in self.loaded:
+            importlib.import_module(self.listed[name].module)
+        return self.loaded[name]
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.loaded or name in self.listed
+
+    def __iter__(self) -> Iterator[str]:
+        of_core = [name for name in [*self.loaded] if name not in self.listed]
+        return iter([*of_core, *self.listed])
+
+    def __len__(self) -> int:
+        return len(self.loaded.keys() | self.listed.keys())
+
+
 class Registry[E: Entry]:
     """Registry that maps names to components of one kind, such as topologies.
 
@@ -492,14 +511,14 @@ class Registry[E: Entry]:
       kind: name of the kind in error messages, such as `topology`.
 
     Attributes:
-      own: the built-in entries (see `mark_as_builtin`), by name, including those that a user's entries have replaced.
+      own: the built-in entries, by name, including those that a user's entries have replaced.
       find: fallback for a name that is not registered: a function that returns an entry for the name, or `None`.
     """
 
     def __init__(self, kind: str):
         self.kind = kind
-        self.own: dict[str, E] = {}
-        self._entries: dict[str, E] = {}
+        self.own = _Builtins[E](kind)
+        self._added: dict[str, E] = {}
         self._origins: dict[str, tuple[str, Any]] = {}
         self._closed = False
         self.find: Callable[[str], E | None] = lambda name: None
@@ -521,35 +540,39 @@ class Registry[E: Entry]:
             )
         if self._closed:
             raise InputError(f"{self.kind} {entry.name!r}: this registry accepts no further entries")
-        former = self._entries.get(entry.name)
         module, code = _executing_module()
+        if module.startswith("ddjax."):
+            self.own.loaded[entry.name] = entry
+            self.own.modules[entry.name] = module
+            return
+        former = self._added.get(entry.name)
         former_module, former_code = self._origins.get(entry.name, ("", None))
         reloaded = module == former_module and code is not former_code
         if former and self.is_taken(entry.name) and not (reloaded or all(map(_is_interactive, (former, entry)))):
             raise InputError(f"{self.kind} {entry.name!r} is already registered; choose another name")
-        self._entries[entry.name] = entry
+        self._added[entry.name] = entry
         self._origins[entry.name] = (module, code)
 
     def is_taken(self, name: str) -> bool:
         """Return whether `name` is already registered and must not be overridden from another module."""
-        return all(self._entries.get(name) is not entry for entry in (None, self.own.get(name), *_replaceable))
+        return all(self._added.get(name) is not entry for entry in (None, self.own.loaded.get(name), *_replaceable))
 
     def is_builtin(self, name: str) -> bool:
         """Return whether `name` refers to a built-in component rather than to a user's component."""
-        return name not in self or self[name] is self.own.get(name)
+        return not (self._is_bound(name) or name in self._added) or self[name] is self.own.get(name)
 
     @contextlib.contextmanager
     def lend(self, entry: E) -> Iterator[None]:
         """Register an entry for the duration of a `with` block, temporarily replacing any entry of the same name."""
-        former = self._entries.get(entry.name)
-        self._entries[entry.name] = entry
+        former = self._added.get(entry.name)
+        self._added[entry.name] = entry
         try:
             yield
         finally:
             if former is None:
-                del self._entries[entry.name]
+                del self._added[entry.name]
             else:
-                self._entries[entry.name] = former
+                self._added[entry.name] = former
 
     def vary(self, spec: str, **changes: Any) -> BoundSpec:
         """Return a specification that stands for a copy of its entry with other attributes."""
@@ -564,38 +587,49 @@ class Registry[E: Entry]:
     def __getitem__(self, name: str) -> E:
         """Return the entry with this name, or raise an `InputError` that suggests the most similar known name."""
         named = name.objects.get(name) if isinstance(name, BoundSpec) else None
-        entry = named.entry if named and named.registry is self else self._entries.get(name) or self.find(name)
+        if named and named.registry is self:
+            entry: Entry | None = named.entry
+        else:
+            entry = self._added.get(name) or self.own.get(name) or self.find(name)
         if entry is None:
-            raise unknown_name_error(self.kind, name, self._entries)
+            raise unknown_name_error(self.kind, name, [*self])
         if isinstance(entry, _Detached):
             if self.is_builtin(entry.name):
                 raise InputError(
                     f"the pickled settings name a user's {self.kind} {entry.name!r}, which this process has not "
                     "registered; include or import the file that registers it"
                 )
-            return self._entries[entry.name]
+            return self._added[entry.name]
         return cast(E, entry)
 
     def __contains__(self, name: object) -> bool:
-        return name in self._entries or any(n.registry is self and n.entry.name == name for n in bound_objects(name))
+        return name in self._added or name in self.own or self._is_bound(name)
+
+    def _is_bound(self, name: object) -> bool:
+        return any(named.registry is self and named.entry.name == name for named in bound_objects(name))
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._entries)
+        return iter(dict.fromkeys([*self.own, *self._added]))
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len({*self.own, *self._added})
 
     def additions(self) -> list[E]:
-        """Return the entries that users have registered (see `mark_as_builtin`)."""
-        return [entry for name, entry in self._entries.items() if self.own and self.own.get(name) is not entry]
+        """Return the entries that users have registered."""
+        return [entry for name, entry in self._added.items() if entry is not self.own.loaded.get(name)]
 
     def entries(self) -> tuple[E, ...]:
-        """Return all entries, in the order in which they were registered."""
-        return tuple(self._entries.values())
+        """Return all entries: ddjax's own, and then the user's in the order in which they were registered."""
+        return tuple(self[name] for name in self)
+
+    def summarize(self, builtin: bool = False) -> list[Any]:
+        """Return all entries, or the `builtin` ones, with the manifest's summary in the place of an extension's."""
+        entries = self.own.loaded | self.own.listed | ({} if builtin else self._added)
+        return [entries[name] for name in (self.own if builtin else self)]
 
     def usage(self) -> str:
         """List the name and argument syntax of every registered component, for a help text."""
-        return ", ".join(entry.usage for entry in self._entries.values())
+        return ", ".join(entry.usage for entry in self.summarize())
 
     def parse(self, spec: str) -> Choice[E]:
         """Parse a component's name and its colon-separated arguments, such as `random_regular:4`.
@@ -619,3 +653,9 @@ class Registry[E: Entry]:
                     f"{self.kind} {spec!r}: {argument.name} {error}, got {field!r}; expected {entry.usage!r}"
                 ) from None
         return Choice(spec, entry, tuple(values))
+
+
+def find_registry(kind: str) -> Registry:
+    """Return the registry of a kind of component; one that only an extension defines is made on first use."""
+    registry = next((registry for registry in _registries if registry.kind == kind), None)
+    return Registry(kind) if registry is None else registry

@@ -190,3 +190,8 @@ def fill_outside(mask: Any, x: jax.Array, value: Any) -> jax.Array:
 def select_floats(x: PyTree) -> PyTree:
     """Replace the arrays of integers and Booleans by `None`."""
     return jax.tree.map(lambda leaf: leaf if jnp.issubdtype(leaf.dtype, jnp.floating) else None, x)
+
+
+def soft_threshold(x: Any, threshold: Any) -> Any:
+    """Apply the proximal operator of `threshold · ‖x‖₁` to an array of JAX or NumPy."""
+    return x - x.clip(-threshold, threshold)

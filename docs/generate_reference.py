@@ -14,12 +14,13 @@ import ddjax
 from ddjax import stacked
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.variants import Clients, Parameters, Update, Uploads, Variant, Weights
-from ddjax.benchmarks.settings import BenchmarkSettings
 from ddjax.cli.features import FeatureSettings
 from ddjax.cli.plots import PlotSettings
 from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
 from ddjax.experiments import Settings
+from ddjax.extensions.advice import Limits
+from ddjax.extensions.benchmarks.settings import BenchmarkSettings
 from ddjax.learning.population import LocalStep, LossTerm
 from ddjax.settings.fields import Sweep
 from ddjax.settings.flag_files import PUBLISHED, bundled_flag_files
@@ -28,7 +29,6 @@ from ddjax.settings.parameters import list_shipped_fields
 from ddjax.settings.usage import used_by
 from ddjax.studies.settings import StudySettings
 from ddjax.sweeps.plan import SweepSettings
-from ddjax.sweeps.recommendation import Limits
 from ddjax.types import Activations
 
 DOCS = Path(__file__).parent

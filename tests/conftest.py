@@ -30,9 +30,9 @@ from testlib.tiers import deselect
 from ddjax import Simulation, registry
 from ddjax.backend import host
 from ddjax.experiments.construction import execution, experiment
+from ddjax.runs import single_run as training
+from ddjax.runs.last_programs import LastPrograms
 from ddjax.settings import extensions, parameters
-from ddjax.training import single_run as training
-from ddjax.training.last_programs import LastPrograms
 
 gc.set_threshold(100_000, 20)  # tracing makes many objects, and little of it is garbage in cycles
 host.release_freed_memory = lambda: None  # the next test needs the memory again
@@ -198,8 +198,8 @@ def _without_last_programs(monkeypatch):
 @pytest.fixture(autouse=True)
 def _unhurried(monkeypatch):
     """However slow the machine is, a run or sweep adds no lines on its progress to those that tests expect."""
-    monkeypatch.setattr("ddjax.terminal.progress._SAY_EVERY", math.inf)
-    monkeypatch.setattr("ddjax.terminal.sweep_progress._SAY_EVERY", math.inf)
+    monkeypatch.setattr("ddjax.api.terminal.progress._SAY_EVERY", math.inf)
+    monkeypatch.setattr("ddjax.api.terminal.sweep_progress._SAY_EVERY", math.inf)
 
 
 @pytest.fixture(autouse=True)
@@ -230,7 +230,7 @@ def launch():
 def _restoring_registries() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         for kind in registry._registries:
-            patch.setattr(kind, "_entries", dict(kind._entries))
+            patch.setattr(kind, "_added", dict(kind._added))
         yield
 
 

@@ -21,15 +21,15 @@ import pytest
 
 import ddjax
 from ddjax.backend import host
+from ddjax.backend.commands import quote
+from ddjax.backend.text_files import read_text
 from ddjax.cli import predict
 from ddjax.data.digests import digest_path
 from ddjax.errors import explain_long_path
-from ddjax.figures.network_figure import read_run
 from ddjax.registry import partition_spec
+from ddjax.reports.figures.network_figure import read_run
 from ddjax.storage.files import find_newest, write_atomically
 from ddjax.storage.migration.inputs import list_file_digests
-from ddjax.text.commands import quote
-from ddjax.text.files import read_text
 
 pytestmark = pytest.mark.usefixtures("sketched")
 TINY = {"algorithm": "local", "models": "linear", "devices": 2, "rounds": 3, "eval_every": 1, "host_devices": 1}

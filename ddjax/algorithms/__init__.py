@@ -1,60 +1,16 @@
 """Federated and decentralized learning algorithms.
 
 The module of an algorithm contains a function of the same name. For example, the function `ddjax.algorithms.dsgd.dsgd`
-is also available as `ddjax.dsgd`.
+is also available as `ddjax.dsgd`. The package `ddjax` has the functions of all other algorithms, too.
 """
 
-from ddjax.algorithms import (
-    ad_psgd,
-    apfl,
-    async_distillation,
-    augmented_distillation,
-    cmfd,
-    co_regularization,
-    corlsr,
-    def_kt,
-    dfedavgm,
-    distillation,
-    ditto,
-    ds_fl,
-    dsgd,
-    dual_distillation,
-    dynamic_averaging,
-    exact_diffusion,
-    fed_distill,
-    fedavg,
-    fedbn,
-    fedbuff,
-    fedct,
-    feddf,
-    feddyn,
-    federated_lora,
-    fedgh,
-    fedmd,
-    fednova,
-    fedproto,
-    fedrep,
-    fml,
-    gossip,
-    gradient_tracking,
-    idkd,
-    ifca,
-    kt_pfl,
-    lg_fedavg,
-    local,
-    moon,
-    pfedme,
-    qffl,
-    quasi_global_momentum,
-    relaysgd,
-    scaffold,
-    student_distillation,
-)
+import importlib
+from typing import TYPE_CHECKING, Any
+
+from ddjax import manifest
+from ddjax.algorithms import distillation, dsgd, fedavg, local
 from ddjax.algorithms.consensus.operations import ConsensusOperations
 from ddjax.algorithms.fedavg import FEDERATED, build_fedavg
-from ddjax.algorithms.methods import baselines  # noqa: F401 (registers its algorithms)
-from ddjax.algorithms.methods.operations import Operations
-from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.algorithms.registry import ALGORITHMS, CONSENSUS, DETECTORS, MIXING, TRAINING, AlgorithmEntry
 from ddjax.algorithms.variants import Clients, Parameters, Update, Uploads, Variant, Weights
 
@@ -75,49 +31,20 @@ __all__ = [
     "Uploads",
     "Variant",
     "Weights",
-    "ad_psgd",
-    "apfl",
-    "async_distillation",
-    "augmented_distillation",
     "build_fedavg",
-    "cmfd",
-    "co_regularization",
-    "corlsr",
-    "def_kt",
-    "dfedavgm",
     "distillation",
-    "ditto",
-    "ds_fl",
     "dsgd",
-    "dual_distillation",
-    "dynamic_averaging",
-    "exact_diffusion",
-    "fed_distill",
     "fedavg",
-    "fedbn",
-    "fedbuff",
-    "fedct",
-    "feddf",
-    "feddyn",
-    "federated_lora",
-    "fedgh",
-    "fedmd",
-    "fednova",
-    "fedproto",
-    "fedrep",
-    "fml",
-    "gossip",
-    "gradient_tracking",
-    "idkd",
-    "ifca",
-    "kt_pfl",
-    "lg_fedavg",
     "local",
-    "moon",
-    "pfedme",
-    "qffl",
-    "quasi_global_momentum",
-    "relaysgd",
-    "scaffold",
-    "student_distillation",
+    "methods",
 ]
+
+if TYPE_CHECKING:
+    from ddjax.algorithms import methods
+    from ddjax.manifest import Operations, ProtocolOperations
+else:
+
+    def __getattr__(name: str) -> Any:
+        if name == "methods":
+            return importlib.import_module(f"{__name__}.methods")
+        return manifest.import_name(__name__, __all__, name)

@@ -23,11 +23,11 @@ from ddjax.backend.sharding import replicate_stacked, spans_shards
 from ddjax.errors import InputError, check_number
 from ddjax.learning import Group, Phase, Population, draw_without_replacement, round_keys, single_group
 from ddjax.learning.draws import RoundKeys, count_from_fraction
-from ddjax.learning.freezing import with_frozen_parameters
 from ddjax.learning.prediction import GroupModels, predict_groups
 from ddjax.learning.private_losses import compute_private_losses
 from ddjax.learning.pure_model import optimizer_steps
 from ddjax.learning.sealing import LOSSES, Sealed, hide_examples
+from ddjax.learning.wrappers import with_frozen_parameters
 from ddjax.mixing import Compressor
 from ddjax.mixing.server import hear_updates, split_receiver
 from ddjax.models import by_name, from_names

@@ -1,4 +1,4 @@
-"""Registries of the algorithms, the consensus rules, and the detectors of `idkd`."""
+"""Registries of the algorithms, the consensus rules, and the out-of-distribution detectors."""
 
 import dataclasses
 from collections.abc import Callable, Mapping, Set
@@ -55,6 +55,7 @@ TRAITS = {
     "pooled": "It runs on the pooled data of all devices, as one device.",
     "labels": "Devices label the whole reference set in every round, and add as many of these examples to each "
     "minibatch as it has private ones.",
+    "soft_labels": "Devices label reference examples with their soft decisions, and so need the reference set.",
     "reference_at_server": "Only the server uses the reference set, so devices do not receive it.",
     "reference_labels": "It learns from `Problem.reference_labels`, which its runs and their reports then say.",
     "server_first": "A round begins when the server sends its models.",
@@ -159,6 +160,8 @@ class AlgorithmEntry(ConfiguredEntry):
       reference_flops: cost of the algorithm for the simulated time, as `(settings, forward, backward) → (before,
         after)`. It gets the FLOPs of a device's two passes over one example, and returns those that the device spends
         on each reference example before and after the exchange. By default, reference examples are part of each step.
+      choco_step_size: `(contraction, estimate) → γ`, the default of that setting if the algorithm itself takes it. It
+        gets the compressor's `δ`, and a function from a set of `traits` to the step size of CHOCO-Gossip.
       specialize: `(entry, settings) → entry`, for an algorithm whose settings depend on its parameters.
     """
 
@@ -180,6 +183,7 @@ class AlgorithmEntry(ConfiguredEntry):
     prefers: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
     formulas: Mapping[str, Preference] = dataclasses.field(default_factory=dict, kw_only=True)
     reference_flops: Callable[[Any, Any, Any], tuple[Any, Any]] | None = dataclasses.field(default=None, kw_only=True)
+    choco_step_size: Callable[[float, Callable], float] | None = dataclasses.field(default=None, kw_only=True)
     specialize: Callable[[AlgorithmEntry, Any], AlgorithmEntry] | None = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
@@ -230,7 +234,7 @@ class _Algorithms(Registry[AlgorithmEntry]):
     def usage(self) -> str:
         """List the algorithms for a help text, grouped under the heading in their attribute `family`."""
         families: dict[str, list[str]] = {}
-        for entry in self.entries():
+        for entry in self.summarize():
             families.setdefault(entry.family, []).append(entry.usage)
         order = sorted(families, key=lambda family: (family == "others", family != "soft decisions", family))
         return "; ".join(f"{', '.join(families[family])} ({family})" for family in order)

@@ -15,7 +15,7 @@ from ddjax.backend.precision import with_full_precision
 from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.stacked import add, fill_missing, subtract, weighted_sum, without_statistics
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 from ddjax.types import Problem, PyTree
 
 _LOCAL_OPTIONS: tuple[str, ...] = ("start", "correct", "corrections", "term", "arrays", "step", "carried")

@@ -6,7 +6,7 @@ from typing import Any
 from ddjax.api.functions import _warn
 from ddjax.api.translation import errors_in_keywords
 from ddjax.errors import InputError
-from ddjax.figures.line_figure import PaperFigure
+from ddjax.reports.figures.line_figure import PaperFigure
 from ddjax.reports.plotting import plot_results, read_plotted
 
 

@@ -15,33 +15,33 @@ from typing import TYPE_CHECKING, Any, Never, Unpack
 
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.sweep_callbacks import SweepCallbacks
+from ddjax.api.terminal import signals
+from ddjax.api.terminal.progress import ProgressBar, WaitDisplay
+from ddjax.api.terminal.streams import write_encodable
+from ddjax.api.terminal.sweep_progress import Display
 from ddjax.api.translation import errors_in_keywords, in_keywords, read_keywords
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.calls import read_signature
-from ddjax.changes.column_writers import (
-    WatchedCallback,
-    identify_callbacks,
-)
 from ddjax.errors import InputError, TrainingInterrupted, warn_user
 from ddjax.experiments.construction.execution import restore_cache_options
 from ddjax.experiments.runner import Callback, MetricsLogger
 from ddjax.registry import bound_objects
+from ddjax.runs.last_programs import LastPrograms
+from ddjax.runs.single_run import PHASES, Caller, run_training
+from ddjax.runs.stopwatch import Clock
+from ddjax.runs.trained_run import RunCollector, TrainedRun
 from ddjax.settings.fields import Field, Sweep, builtin_fields, stored_name
 from ddjax.settings.parameters import list_shipped_fields
 from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings, read_with_presets
 from ddjax.settings.settings import Settings
+from ddjax.storage.changes.column_writers import (
+    WatchedCallback,
+    identify_callbacks,
+)
 from ddjax.sweeps import plan
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
-from ddjax.terminal import signals
-from ddjax.terminal.progress import ProgressBar, WaitDisplay
-from ddjax.terminal.streams import write_encodable
-from ddjax.terminal.sweep_progress import Display
-from ddjax.trained.run import RunCollector, TrainedRun
-from ddjax.training.last_programs import LastPrograms
-from ddjax.training.single_run import PHASES, Caller, run_training
-from ddjax.training.stopwatch import Clock
 
 if TYPE_CHECKING:
     import pandas as pd

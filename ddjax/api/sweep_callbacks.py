@@ -4,12 +4,12 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ddjax.changes.column_writers import (
+from ddjax.errors import InputError
+from ddjax.experiments.runner import Callback, MetricsLogger, RunState
+from ddjax.storage.changes.column_writers import (
     WatchedCallback,
     identify_callbacks,
 )
-from ddjax.errors import InputError
-from ddjax.experiments.runner import Callback, MetricsLogger, RunState
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.tables import show_values_as_run
 

@@ -1,5 +1,7 @@
-"""Loading of a user's code that cloudpickle has stored by value."""
+"""Pickles with local functions and classes, such as those of Optax or of a user's script."""
 
+import annotationlib
+import inspect
 import io
 import operator
 import pickle
@@ -7,6 +9,8 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+
+import cloudpickle
 
 
 def load_code(content: bytes) -> Any:
@@ -40,3 +44,21 @@ def _is_in_module(kind: type) -> bool:
         return operator.attrgetter(kind.__qualname__)(sys.modules.get(kind.__module__)) is kind
     except AttributeError:
         return False
+
+
+class _Pickler(cloudpickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        """Turn annotations that only a type checker can resolve into texts, because cloudpickle evaluates them."""
+        if inspect.isfunction(obj):
+            try:
+                annotationlib.get_annotations(obj)
+            except NameError:
+                obj.__annotations__ = annotationlib.get_annotations(obj, format=annotationlib.Format.STRING)
+        return super().reducer_override(obj)
+
+
+def pickle_with_functions(value: Any) -> bytes:
+    """Return bytes that `pickle.loads` turns into the value."""
+    buffer = io.BytesIO()
+    _Pickler(buffer).dump(value)
+    return buffer.getvalue()

@@ -161,11 +161,18 @@ def map_device_shards(function: Callable[..., PyTree], shared: PyTree, *argument
     if not spans_shards():
         return function(shared, *arguments)
     devices = count_rows(arguments)
-    return jax.tree.map(lambda leaf: leaf[:devices], map_padded_shards(function, shared, *arguments))
+    sharded, padded = _shard_function(function, shared, arguments)
+    return jax.tree.map(lambda leaf: leaf[:devices], sharded(shared, *padded))
 
 
 def map_padded_shards(function: Callable[..., PyTree], shared: PyTree, *arguments: PyTree) -> PyTree:
     """Do the work of `map_device_shards` on several shards, but keep all rows of the results."""
+    sharded, padded = _shard_function(function, shared, arguments)
+    return sharded(shared, *padded)
+
+
+def _shard_function(function: Callable[..., PyTree], shared: PyTree, arguments: tuple) -> tuple[Callable, tuple]:
+    """Return `function` mapped over the shards, and its `arguments` with equally many rows for all shards."""
     devices = count_rows(arguments)
     padded = pad_to_shards(arguments)
 
@@ -183,7 +190,7 @@ def map_padded_shards(function: Callable[..., PyTree], shared: PyTree, *argument
             )
     split = jax.tree.map(choose_specs, shared, is_leaf=is_spread)
     specs = (split, *(P(AXIS) for _ in arguments))
-    return jax.shard_map(function, in_specs=specs, out_specs=P(AXIS), check_vma=False)(shared, *padded)
+    return jax.shard_map(function, in_specs=specs, out_specs=P(AXIS), check_vma=False), padded
 
 
 def add_halo_rows(x: jax.Array, before: int, after: int) -> jax.Array:

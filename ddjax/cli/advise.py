@@ -2,7 +2,7 @@
 
     ddjax advise --dataset=mine.csv --devices=50 --megabytes_per_day=2 --days=7 --clock=phones
 
-The command runs a sweep that selects hyperparameters on validation data (see `sweep.select`). The default search space
+The command runs a sweep that selects hyperparameters on validation data (see `course.select`). The default search space
 is in `published/advice.flags`, and flags on the command line override its values. Each run has as many rounds as the
 limits allow.
 """
@@ -15,12 +15,23 @@ from pathlib import Path
 
 import jax
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation, message_prefix, quote
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import sweep
 from ddjax.cli.flags import parse_command_line, run_with_flags
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.rules import imply_again
+from ddjax.extensions.advice import (
+    Limits,
+    adapt_to_task,
+    collect_answers,
+    describe_search,
+    fit_rounds_to_limits,
+    flag_lines,
+    rank_answers,
+)
 from ddjax.learning import TASKS
 from ddjax.settings.fields import Field
 from ddjax.settings.parameters import setting_fields
@@ -31,18 +42,7 @@ from ddjax.sweeps import plan, selection
 from ddjax.sweeps.context import Context, open_sweep
 from ddjax.sweeps.course import plan_from_command_line, select
 from ddjax.sweeps.plan import LISTED, SweepRun, SweepSettings
-from ddjax.sweeps.recommendation import (
-    Limits,
-    adapt_to_task,
-    collect_answers,
-    describe_search,
-    fit_rounds_to_limits,
-    flag_lines,
-    rank_answers,
-)
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation, message_prefix, quote
-from ddjax.text.units import format_number
+from ddjax.text import format_number
 
 # Flags of a sweep that follow from the limits.
 _DERIVED = ("rounds", "eval_every", "evaluate_on", "local_epochs", "target_accuracy", "shard")

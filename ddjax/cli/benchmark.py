@@ -58,24 +58,24 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits, waiting_for
-from ddjax.benchmarks import comparison, tables
-from ddjax.benchmarks.jobs import Job, measurement_jobs, planning_jobs, run_in_fresh_process
-from ddjax.benchmarks.settings import (
+from ddjax.cli.flags import run_with_flags
+from ddjax.errors import InputError
+from ddjax.extensions.benchmarks import comparison, tables
+from ddjax.extensions.benchmarks.jobs import Job, measurement_jobs, planning_jobs, run_in_fresh_process
+from ddjax.extensions.benchmarks.settings import (
     PROCESS_FLAGS,
     BenchmarkSettings,
     benchmark_fields,
     expand_cases,
     parse_targets,
 )
-from ddjax.cli.flags import run_with_flags
-from ddjax.errors import InputError
 from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
 from ddjax.storage.files import write_atomically
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation
 
 
 def run_benchmark(command_line: GivenSettings) -> int:

@@ -5,8 +5,8 @@ import sys
 from collections.abc import Collection, Iterator, Mapping
 
 from ddjax.cli.flags import one_line
-from ddjax.descriptions.overview import describe_experiment, describe_results
 from ddjax.experiments.construction.experiment import Experiment
+from ddjax.runs.descriptions.overview import describe_experiment, describe_results
 from ddjax.simulation import Evaluation
 from ddjax.storage.model_files import Selection
 

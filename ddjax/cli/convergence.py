@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pandas as pd
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation, message_prefix
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli import sweep
 from ddjax.cli.console import tolerate_figure_errors
@@ -29,8 +31,6 @@ from ddjax.storage.folder_lock import FolderLock
 from ddjax.studies import running
 from ddjax.studies.settings import StudySettings, study_fields
 from ddjax.sweeps.context import open_sweep
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation, message_prefix
 
 
 class _Console(sweep._Console):

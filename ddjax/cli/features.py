@@ -16,28 +16,28 @@ import numpy as np
 
 from ddjax import data
 from ddjax.backend.bars import Bar
+from ddjax.backend.commands import command_invocation, quote
 from ddjax.cli.flags import run_with_flags
-from ddjax.data.preprocessing.pretrained import (
-    FeatureExtractor,
+from ddjax.data.encoder_records import FeatureExtractor
+from ddjax.data.preprocessing.transform import describe_unscaled
+from ddjax.errors import InputError
+from ddjax.extensions.pretrained.features import (
     RawExamples,
     compute_features,
     iterate_batches,
     measure_raw_bytes,
     raw_examples,
 )
-from ddjax.data.preprocessing.transform import describe_unscaled
-from ddjax.errors import InputError
-from ddjax.models.features import module_features
-from ddjax.models.hub import Pretrained, is_pretrained
+from ddjax.extensions.pretrained.hub import Pretrained
+from ddjax.extensions.pretrained.module_features import module_features
+from ddjax.models.origins import is_pretrained
 from ddjax.settings.extensions import include_digests
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
 from ddjax.storage.files import atomic_output_path, errors_with_filename
-from ddjax.text.commands import command_invocation, quote
-from ddjax.text.phrases import format_count
-from ddjax.text.units import format_bytes, format_duration
+from ddjax.text import format_bytes, format_count, format_duration
 
 _SAY_EVERY = 10.0  # seconds between two lines if stderr is not a terminal
 

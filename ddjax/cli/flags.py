@@ -1,15 +1,18 @@
 """Parsing of command lines, with one flag per field of a settings class."""
 
+import contextlib
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import jax
 from absl import flags
 
+from ddjax.api.terminal import signals, streams
+from ddjax.backend.commands import command_invocation, quote
 from ddjax.cli.help_texts import full_help, help_on, main_help
 from ddjax.errors import DivergedError, InputError, explain_long_path
 from ddjax.registry import describe_overridden
@@ -22,8 +25,6 @@ from ddjax.settings.parameters import describe_undeclared_argument
 from ddjax.settings.parameters import setting_fields as fields_of
 from ddjax.settings.request import GivenSettings, read_with_presets
 from ddjax.settings.settings import Settings
-from ddjax.terminal import signals, streams
-from ddjax.text.commands import command_invocation, quote
 
 _SWEEP_HINTS = (("Unknown command line flag 'resume'.*", "a sweep needs no --resume; the same command continues it"),)
 
@@ -169,41 +170,57 @@ def run_with_flags(
       hint: end of the message that is printed after an interruption; it says what was saved and how to continue.
 
     Returns:
-      The exit code (see `run_guarded`).
+      The exit code: 0 for success, 2 for a user's mistake, a file error or too little memory, 3 for a run that
+      diverged, and 128 + `n` after signal number `n`. Each of these failures prints one line. A failure to write to
+      stdout or stderr does not stop the command.
     """
-    current_fields = fields if callable(fields) else lambda: fields
-
-    def start(argv: list[str]) -> int | None:
-        if "include" in current_fields():
-            include_files(included_files(argv[1:]))
-        fields = current_fields()
-        if text := _requested_help(argv[1:], fields, summary, arguments):
-            print(text)
-            return 0
-        command_line = read_with_presets(lambda: parse_command_line(fields, argv), {})
-        if names := describe_overridden():
-            note = f"note: {names} of an included file replaces what ddjax has under this name"
-            print(note, file=sys.stderr if arguments else sys.stdout, flush=True)  # stdout may be for results
-        if command_line.arguments and not arguments:
-            form = (
-                'a grid needs quotes, as in --grid="algorithm=dsgd rounds=50"'
-                if command_line.grids
-                else "flags are written --name=value"
-            )
-            raise InputError(f"unexpected argument {command_line.arguments[0]!r}; {form}")
+    list_fields = fields if callable(fields) else lambda: fields
+    line = list(sys.argv if argv is None else argv)
+    script = Path(line[0]).name
+    with streams.tolerate_output_errors(script):
         try:
-            return body(command_line)
-        except InputError as error:
-            flag_values = {name: command_line.values[name] for name in command_line.present}
-            message = _add_sweep_hint(str(error), fields, flag_values)
-            named = [
-                name
-                for name in names_in_files(argv[1:]) & flag_values.keys()
-                if f"--{name}={flag_values[name]}" in message
-            ]
-            raise InputError(message + "".join(f"; a flag file sets --{name}" for name in named)) from None
+            with signals.handle_signals(script, argv is None):
+                if "include" in list_fields():
+                    include_files(included_files(line[1:]))
+                accepted = list_fields()
+                if text := _requested_help(line[1:], accepted, summary, arguments):
+                    print(text)
+                    return 0
+                command_line = _read_command_line(line, accepted, arguments)
+                with _explain_flags(line, accepted, command_line):
+                    return body(command_line) or 0
+        except BaseException as error:
+            if not (failure := _describe_failure(error, hint)):
+                raise
+            return _print_error(script, *failure)
 
-    return run_guarded(start, argv, hint)
+
+def _read_command_line(argv: Sequence[str], fields: Mapping[str, Field], arguments: str) -> GivenSettings:
+    command_line = read_with_presets(lambda: parse_command_line(fields, argv), {})
+    if names := describe_overridden():
+        note = f"note: {names} of an included file replaces what ddjax has under this name"
+        print(note, file=sys.stderr if arguments else sys.stdout, flush=True)  # stdout may be for results
+    if command_line.arguments and not arguments:
+        form = (
+            'a grid needs quotes, as in --grid="algorithm=dsgd rounds=50"'
+            if command_line.grids
+            else "flags are written --name=value"
+        )
+        raise InputError(f"unexpected argument {command_line.arguments[0]!r}; {form}")
+    return command_line
+
+
+@contextlib.contextmanager
+def _explain_flags(argv: Sequence[str], fields: Mapping[str, Field], command_line: GivenSettings) -> Iterator[None]:
+    """Add to an `InputError` of the `with` block that a flag has a list of values, or comes from a file."""
+    try:
+        yield
+    except InputError as error:
+        flag_values = {name: command_line.values[name] for name in command_line.present}
+        message = _add_sweep_hint(str(error), fields, flag_values)
+        from_files = names_in_files(argv[1:]) & flag_values.keys()
+        named = [name for name in from_files if f"--{name}={flag_values[name]}" in message]
+        raise InputError(message + "".join(f"; a flag file sets --{name}" for name in named)) from None
 
 
 def _requested_help(argv: Sequence[str], fields: Mapping[str, Field], summary: str, arguments: str) -> str:
@@ -219,48 +236,19 @@ def _requested_help(argv: Sequence[str], fields: Mapping[str, Field], summary: s
     return ""
 
 
-def run_guarded(
-    body: Callable[[list[str]], int | None], argv: Sequence[str] | None, hint: str = "what was written is kept"
-) -> int:
-    """Run a command, and end it with a one-line error message after a user's mistake, divergence or a signal.
-
-    A failure to write to stdout or stderr does not stop the command.
-
-    Args:
-      body: function that takes the command line and returns an exit code, or `None` for 0.
-      argv: name of the script, then its arguments; `None` for the command line of the process.
-      hint: end of the message that is printed after an interruption; it says what was saved and how to continue.
-
-    Returns:
-      The exit code: 0 for success, 2 for a user's mistake, a file error or too little memory, 3 for a run that
-      diverged, and 128 + `n` after signal number `n`.
-    """
-    line = list(sys.argv if argv is None else argv)
-    script = Path(line[0]).name
-    with streams.tolerate_output_errors(script):
-        return _call_and_report_errors(body, line, script, hint, ends=argv is None)
-
-
-def _call_and_report_errors(
-    body: Callable[[list[str]], int | None], argv: list[str], script: str, hint: str, ends: bool
-) -> int:
-    try:
-        with signals.handle_signals(script, ends):
-            return body(argv) or 0
-    except DivergedError as error:
-        return _print_error(script, error, 3)
-    except (InputError, OSError, UnicodeError, MemoryError) as error:
-        return _print_error(script, error, 2)
-    except jax.errors.JaxRuntimeError as error:
-        if "RESOURCE_EXHAUSTED" not in str(error):
-            raise
-        return _print_error(script, "out of memory; use fewer devices, a smaller model or a smaller reference set", 2)
-    except signals.Interrupted as signal:
-        return _print_error(
-            script, f"{signals.describe_signal(signal.number)}; {signal.hint or hint}", 128 + signal.number
-        )
-    except KeyboardInterrupt:
-        return _print_error(script, f"interrupted; {hint}", 130)
+def _describe_failure(error: BaseException, hint: str) -> tuple[object, int] | None:
+    """Return the message and the exit code for an error; `None` if it needs a traceback."""
+    if isinstance(error, DivergedError):
+        return error, 3
+    if isinstance(error, InputError | OSError | UnicodeError | MemoryError):
+        return error, 2
+    if isinstance(error, jax.errors.JaxRuntimeError) and "RESOURCE_EXHAUSTED" in str(error):
+        return "out of memory; use fewer devices, a smaller model or a smaller reference set", 2
+    if isinstance(error, signals.Interrupted):
+        return f"{signals.describe_signal(error.number)}; {error.hint or hint}", 128 + error.number
+    if isinstance(error, KeyboardInterrupt):
+        return f"interrupted; {hint}", 130
+    return None
 
 
 def _print_error(script: str, message: object, code: int) -> int:

@@ -67,7 +67,7 @@ def _brief_choices(field: Field) -> str:
     """
     if field.registry is None or field.registry.additions() or len(field.registry) <= 8:
         return field.choices
-    first = [entry.name for entry in field.registry.entries() if entry.usage == entry.name][:6]
+    first = [entry.name for entry in field.registry.summarize() if entry.usage == entry.name][:6]
     if field.name == "algorithm":
         first = _EXAMPLE_ALGORITHMS
     return f" For example {', '.join(first)}; --help={field.flag} lists all."

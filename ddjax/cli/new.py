@@ -9,13 +9,13 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ddjax.backend.commands import command_invocation, quote
 from ddjax.cli.flags import run_with_flags
 from ddjax.cli.scaffolding import Template, create_project
 from ddjax.errors import InputError
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.request import GivenSettings
-from ddjax.text.commands import command_invocation, quote
 
 # A working project, and the name and title of its algorithm.
 _TEMPLATE = Path(__file__).with_name("template")

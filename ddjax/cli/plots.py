@@ -19,10 +19,12 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
-from ddjax.figures.run_figures import (
+from ddjax.reports.figures.run_figures import (
     find_figure_format,
     plot,
     plot_confusion,
@@ -37,8 +39,6 @@ from ddjax.settings.parameters import setting_fields
 from ddjax.settings.request import GivenSettings
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.mirror import download_folder
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation
 
 _OF_ONE_RUN = {
     "network": plot_network,

@@ -12,16 +12,16 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation, message_prefix
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
+from ddjax.runs.trained_run import TrainedRun
 from ddjax.settings.fields import setting
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.request import GivenSettings
 from ddjax.storage.files import atomic_output_path, escape_formula
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation, message_prefix
-from ddjax.trained.run import TrainedRun
 
 
 @dataclasses.dataclass(frozen=True)

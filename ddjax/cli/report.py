@@ -20,6 +20,8 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation
 from ddjax.backend.host import available_cores
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import run_with_flags
@@ -29,8 +31,6 @@ from ddjax.settings.fields import setting, stored_name
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation
 
 _report = partial(setting, section="Report")
 

@@ -8,15 +8,15 @@ The command changes nothing, so it may be used while the sweep is running.
 import sys
 from collections.abc import Sequence
 
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.backend.commands import command_invocation
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import one_line, run_with_flags
 from ddjax.errors import InputError
 from ddjax.settings.request import GivenSettings
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.status import STATES, RunStatus, SweepStatus, read_status
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.text.commands import command_invocation
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 
 def _format_row(run: RunStatus, division: Division | None) -> dict[str, str]:

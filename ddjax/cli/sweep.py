@@ -18,7 +18,11 @@ from pathlib import Path
 
 import pandas as pd
 
+from ddjax.api.terminal import signals
+from ddjax.api.terminal.progress import WaitDisplay
+from ddjax.api.terminal.sweep_progress import Display
 from ddjax.backend.bars import Bar
+from ddjax.backend.commands import command_invocation, current_command_line, message_prefix, quote
 from ddjax.backend.waits import observe_waits
 from ddjax.cli.flags import run_with_flags
 from ddjax.errors import InputError
@@ -26,18 +30,14 @@ from ddjax.reports.comparison import ABOUT_BOLD, compare_runs
 from ddjax.reports.curves import find_curves
 from ddjax.reports.read import read_results
 from ddjax.reports.record import attach_record, read_record
+from ddjax.runs.stopwatch import process_age
 from ddjax.settings.request import GivenSettings
 from ddjax.sweeps import course, plan
-from ddjax.sweeps.context import Context, open_sweep
+from ddjax.sweeps.context import open_sweep
 from ddjax.sweeps.dry_run import plan_dry_run
 from ddjax.sweeps.reporter import Reporter, SweepDisplay
 from ddjax.sweeps.stored_plan import read_plan
-from ddjax.terminal import signals
-from ddjax.terminal.progress import WaitDisplay
-from ddjax.terminal.sweep_progress import Display
-from ddjax.text.commands import command_invocation, current_command_line, message_prefix, quote
-from ddjax.text.phrases import format_count
-from ddjax.training.stopwatch import process_age
+from ddjax.text import format_count
 
 _MOST_ROWS = 50_000  # of results; with more, making the main table would delay the end of a sweep
 
@@ -94,10 +94,6 @@ def _format_main_table(folder: Path, width: int) -> list[str]:
     comparison = compare_runs(results, find_curves(results))
     caption = textwrap.wrap(comparison.caption.replace(f" {ABOUT_BOLD}", ""), width)
     return ["", *comparison.texts.to_string(index_names=False).splitlines(), "", *caption]
-
-
-select = functools.partial(course.select, context=Context(_Console()))
-execute = functools.partial(course.execute, context=Context(_Console()))
 
 
 def sweep(command_line: GivenSettings, began: float | None = None) -> int:

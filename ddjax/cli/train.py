@@ -12,21 +12,21 @@ from functools import partial
 
 import jax
 
+from ddjax.api.terminal import signals
+from ddjax.api.terminal.progress import ProgressBar, WaitDisplay
+from ddjax.backend.commands import command_invocation, message_prefix, quote
 from ddjax.backend.remote import as_url
 from ddjax.backend.waits import observe_waits
 from ddjax.cli import console
 from ddjax.cli.flags import one_line, run_with_flags
 from ddjax.experiments.runner import Callback, RunState
+from ddjax.runs.single_run import PHASES, Caller, run_training
+from ddjax.runs.stopwatch import Clock, process_age
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
 from ddjax.simulation import Checkpoints
 from ddjax.storage.model_files import select_models
-from ddjax.terminal import signals
-from ddjax.terminal.progress import ProgressBar, WaitDisplay
-from ddjax.text.commands import command_invocation, message_prefix, quote
-from ddjax.training.single_run import PHASES, Caller, run_training
-from ddjax.training.stopwatch import Clock, process_age
 
 
 class _Console(Callback):

@@ -1,13 +1,10 @@
 """Datasets, and their division among devices. No code outside this package refers to a dataset by name."""
 
-# The help text lists the datasets in the order of these imports.
-# isort: off
-from ddjax.data.readers import digits, standard  # noqa: F401
-from ddjax.data import quadratics, synthetic  # noqa: F401 (the first registers its dataset)
-from ddjax.data.readers.tfds import reader  # noqa: F401
-from ddjax.data.readers import npz, tables, libsvm, idx, folders, matched_files, leaf, hub  # noqa: F401
+import functools
+from typing import TYPE_CHECKING
 
-# isort: on
+from ddjax import manifest
+from ddjax.data import quadratics, synthetic  # noqa: F401 (the first registers its dataset)
 from ddjax.data.dataset import Column, Dataset
 from ddjax.data.digests import digest_arrays, digest_dataset, digest_path
 from ddjax.data.load import find_dataset, load_dataset
@@ -16,8 +13,8 @@ from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.partitioning.partitions import apply_partition, owner_key
 from ddjax.data.partitioning.shifts import SHIFTS
 from ddjax.data.problem import Prepared, make_problem, pool, prepare_problem
+from ddjax.data.readers import digits  # noqa: F401 (registers its dataset)
 from ddjax.data.readers.npz import read_npz
-from ddjax.data.readers.tables import read_csv
 from ddjax.data.registry import DATASETS, PARTITIONS, DatasetEntry, PartitionEntry, ReadOptions
 
 __all__ = [
@@ -46,3 +43,9 @@ __all__ = [
     "read_npz",
     "synthetic",
 ]
+
+
+if TYPE_CHECKING:
+    from ddjax.manifest import read_csv
+else:
+    __getattr__ = functools.partial(manifest.import_name, __name__, __all__)

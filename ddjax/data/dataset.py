@@ -152,3 +152,25 @@ def draw_test_split(rows: int, seed: int, source: str) -> tuple[np.ndarray, np.n
         raise InputError(f"{source}: at least 5 examples are needed to hold out a fifth for testing, got {rows}")
     test, train = np.split(np.random.default_rng(seed).permutation(rows), [rows // 5])
     return train, test, (f"there is no test set, so {rows // 5} of {rows} examples are drawn for testing",)
+
+
+def list_input_names(columns: Sequence[Column]) -> list[str]:
+    """Return, for each of the `P` input features, the name of the table column from which it is derived."""
+    names = []
+    for column in columns:
+        if column.categories:
+            names += [column.name] * len(column.categories)
+        elif column.kind == "number":
+            names.append(column.name)
+    return names
+
+
+def find_medium(dataset: Dataset) -> str:
+    """Return what the raw examples were: `texts`, `images`, `sounds`, `token ids` or `rows of numbers`."""
+    if dataset.raw:
+        return "sounds" if dataset.raw.sample_rate else "texts"
+    x = dataset.x_train
+    has_image_shape = x.dtype == object or x.ndim == 3 or (x.ndim == 4 and x.shape[3] in (1, 3))
+    if has_image_shape and "signals" not in dataset.source:
+        return "images"
+    return "token ids" if dataset.tokens else "rows of numbers"

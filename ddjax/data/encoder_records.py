@@ -1,11 +1,11 @@
-"""Comparison of the records in which files of `ddjax features` name their encoders."""
+"""The records in which files of `ddjax features` name their encoders, and their comparison."""
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from ddjax.errors import InputError
-from ddjax.models.hub_files import Origin, TextOptions
+from ddjax.models.origins import Origin, TextOptions
 
 
 def restore_origin(fields: Sequence[Any]) -> Origin:
@@ -44,3 +44,48 @@ def check_encoders(path: str, encoders: list[list[str]], counterpart: str, expec
     else:
         cause = f"features of another encoder than {counterpart}, {names} instead of {expected_names}"
     raise InputError(f"{path} has {cause}; compute both with the same arguments of `ddjax features`")
+
+
+class FeatureExtractor(NamedTuple):
+    """Record of how `ddjax features` computed a dataset's features, used to compute those of new examples.
+
+    Attributes:
+      model: name of a pretrained model, or of a PyTorch model in a Python file that was passed with `--include`.
+      kind: type of the raw examples, such as `texts` or `images`.
+      scale: value of a white pixel, or the largest amplitude that the audio format can store.
+      raw: metadata of the raw examples, with the keys `inputs`, `columns` and `outputs`.
+      options: values of `ReadOptions` with which the raw examples were read.
+      origin: fields of the `Origin` of a pretrained model; empty for a model from `--include`.
+      include: names and digests of the Python files that were passed with `--include`.
+      further: name and origin of each further model, whose features follow those of `model`.
+      widths: number of features of each model.
+      raw_bytes: mean size of a raw example; 0 if it is unknown.
+    """
+
+    model: str
+    kind: str
+    scale: float
+    raw: Mapping[str, Any]
+    options: Mapping[str, Any]
+    origin: Sequence[Any] = ()
+    include: str = ""
+    further: Sequence[Sequence[Any]] = ()
+    widths: Sequence[int] = ()
+    raw_bytes: float = 0
+
+    def split(self) -> list[FeatureExtractor]:
+        """Return an extractor for each of the models."""
+        models = (self.model, self.origin), *self.further
+        return [self._replace(model=model, origin=origin, further=()) for model, origin in models]
+
+
+def list_encoders(inputs: Mapping[str, Any]) -> dict[str, int]:
+    """Return short name → number of features, if the inputs with this description stem from several models."""
+    record = inputs.get("feature_extractor", {})
+    if not record.get("further"):
+        return {}
+    models = [record["model"], *(model for model, _ in record["further"])]
+    names = [os.path.basename(os.path.normpath(model)) for model in models]
+    if sum(record["widths"]) != inputs["shape"][-1]:
+        raise InputError("the columns do not match the array feature_extractor; compute the features again")
+    return dict(zip(names if len({*names}) == len(names) else models, record["widths"], strict=True))

@@ -1,4 +1,4 @@
-"""Types in which dataset readers return their splits: each split is a table or arrays, not yet preprocessed."""
+"""Types in which dataset readers return their splits: arrays that are not yet preprocessed."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -9,7 +9,6 @@ import numpy as np
 from ddjax.data.encoder_records import check_encoders, identify_encoders
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.padding import pad_to_longest
-from ddjax.data.tabular.table import Table
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
 
@@ -31,7 +30,7 @@ class Examples(NamedTuple):
       y: targets `[M, …]` as the files store them; `None` if there are none.
       owner: owner of each example `[M]`, a number or a name; `None` if the owners are unknown.
       kind: what `x` holds. The default, `arrays`, means numbers or texts. `fixed` means numbers whose dtype and axes
-        are fixed by the file format, such as IDX. `image files` means objects that Pillow can open, and `audio` and
+        are fixed by the file format, such as IDX. `image_files` means objects that Pillow can open, and `audio` and
         `signals` mean recordings that may differ in length.
       files: name of the file of each example; empty if one file holds all examples.
       classes: names of the labels 0, 1, …, if the files state them.
@@ -49,6 +48,11 @@ class Examples(NamedTuple):
     source: Mapping[str, Any] = {}
     notes: tuple[str, ...] = ()
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is no example."""
+        return self.x.shape[:1] == (0,)
+
     def select(self, rows: Any) -> Examples:
         """Return the examples that `rows` selects; `rows` is an array of row numbers or a slice."""
         y, owner = (None if array is None else array[rows] for array in (self.y, self.owner))
@@ -60,7 +64,8 @@ class Splits(NamedTuple):
 
     Attributes:
       path: source of the dataset, for use in error messages.
-      readers: mapping from the name of each split to the function that reads the split.
+      readers: mapping from the name of each split to the function that reads the split. It returns `Examples`, or
+        a type, such as a table, for which an extension has registered the steps of `assembly` and `new_examples`.
       notes: messages to the user, such as the names of files that belong to no split.
       clients: names of the clients, if the training split consists of one dataset per client; otherwise empty.
       test_owner: client of each test example `[T]`, as an index into `clients`, or −1 for no client; `None` unless
@@ -71,7 +76,7 @@ class Splits(NamedTuple):
     """
 
     path: str
-    readers: Mapping[str, Callable[[], Examples | Table]]
+    readers: Mapping[str, Callable[[], Any]]
     notes: tuple[str, ...] = ()
     clients: tuple[str, ...] = ()
     test_owner: np.ndarray | None = None

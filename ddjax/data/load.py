@@ -8,6 +8,7 @@ from typing import Any
 
 from ddjax.backend.exclusive import run_exclusively
 from ddjax.backend.remote import as_url, find_local_copy
+from ddjax.backend.text_files import COMPRESSED_SUFFIXES, check_not_special_file
 from ddjax.data.as_given import pack_dataset
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
@@ -17,12 +18,10 @@ from ddjax.data.limits import report_memory_errors
 from ddjax.data.patterns import is_pattern
 from ddjax.data.preprocessing.resizing import resize_dataset
 from ddjax.data.preprocessing.sentinels import check_arrays, refuse_masks
-from ddjax.data.readers.formats import MEDIA, TYPED_TABLES, detect_format, is_leaf
 from ddjax.data.readers.memory import find_object_format, open_objects
-from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
+from ddjax.data.registry import DATASETS, FINDERS, DatasetEntry, ReadOptions
 from ddjax.errors import InputError, missing_file_error, unknown_name_error
 from ddjax.registry import as_spec, bound_objects
-from ddjax.text.files import COMPRESSED_SUFFIXES, check_not_special_file
 
 # Functions that open files of other kinds, by the ending of the name.
 _READERS = {
@@ -65,55 +64,47 @@ def find_dataset(spec: Any) -> DatasetEntry:
     if as_url(spec) and ("://" in str(spec) or str(spec).partition(":")[0] not in DATASETS):
         return find_dataset(find_local_copy(spec, refresh=False))
     spec = as_spec(spec)
-    by_name = {entry.name: entry for entry in DATASETS.entries() if not entry.form}
-    if bound_objects(name := spec.partition(":")[0]) and not DATASETS[name].form:
-        by_name[name] = DATASETS[name]
-    if name in by_name:
-        if by_name[name].yields_to_path and Path(spec).exists():
+    named = [entry.name for entry in DATASETS.summarize() if not entry.form]
+    name = spec.partition(":")[0]
+    if name in named or (bound_objects(name) and not DATASETS[name].form):
+        if DATASETS[name].yields_to_path and Path(spec).exists():
             with contextlib.suppress(InputError):
                 return find_dataset(f"./{spec}")
-        return by_name[name]
-    if is_pattern(spec):
-        return DATASETS["pattern"]
+        return DATASETS[name]
+    if is_pattern(spec) and (reader := detect_reader(spec, ReadOptions())):
+        return reader
     check_not_special_file(spec)
-    paths = [entry for entry in DATASETS.entries() if entry.form]
+    paths = [entry for entry in DATASETS.summarize() if entry.form]
     name = spec.lower()
     plain = next((name.removesuffix(end) for end in COMPRESSED_SUFFIXES if name.endswith(end)), name)
     try:
         path = Path(spec).expanduser()
     except RuntimeError:  # ~name, where there is no such user
         raise missing_file_error(spec) from None
-    for entry in paths:
-        if name.endswith(entry.suffixes) or plain.endswith(entry.suffixes):
-            return DATASETS["leaf"] if name.endswith(".json") and is_leaf(path) else entry
+    formats = [entry.name for entry in paths if name.endswith((*entry.suffixes,)) or plain.endswith((*entry.suffixes,))]
+    if formats:
+        recognized = (name for name in formats if len(formats) == 1 or DATASETS[name].recognize(path))
+        return DATASETS[next(recognized, formats[0])]
     if path.exists():
         for entry in DATASETS.additions():  # a user's entry is more specific than a guess of ddjax
             if entry.form and entry.recognize(path):
                 return entry
-        _refuse_separate_labels(spec, path)
-        if file_format := detect_format(path):
-            if file_format in MEDIA:
-                return DATASETS["images"]
-            return DATASETS["parquet" if file_format in TYPED_TABLES else file_format]
+        if reader := detect_reader(spec, ReadOptions()):
+            return reader
         remedy = "accepted: " + ", ".join(entry.usage for entry in paths)
-        if reader := _READERS.get(path.suffix.lower()):
-            remedy = f"open it with {reader}, and save its arrays with numpy.savez, or its table as .csv or .parquet"
+        if function := _READERS.get(path.suffix.lower()):
+            remedy = f"open it with {function}, and save its arrays with numpy.savez, or its table as .csv or .parquet"
         raise InputError(f"{spec!r} is {'a folder' if path.is_dir() else 'a file'} of unknown kind; {remedy}")
     if "/" in spec:
         raise missing_file_error(spec)
     if standard := _OTHER_NAMES.get(re.sub("[-_ ]", "", spec.lower())):
         raise InputError(f"unknown dataset {spec!r}; did you mean {standard!r}?")
-    raise unknown_name_error(DATASETS.kind, spec, [*by_name, *(entry.usage for entry in paths)])
+    raise unknown_name_error(DATASETS.kind, spec, [*named, *(entry.usage for entry in paths)])
 
 
-def _refuse_separate_labels(spec: str, folder: Path) -> None:
-    """Raise `InputError` if inputs and labels are in files such as `X_train.txt` and `y_train.txt`, as in UCI HAR."""
-    for labels in (*folder.glob("y_train.*"), *folder.glob("train/y_train.*")):
-        if any(labels.parent.glob("[xX]_train.*")):
-            raise InputError(
-                f"{spec} has its labels in a file of their own, {labels.name}; load its files with NumPy, and save "
-                "them in one .npz as x_train, y_train, x_test, y_test and, if there are subjects, owner"
-            )
+def detect_reader(spec: str, options: ReadOptions) -> DatasetEntry | None:
+    """Return the entry for a pattern, or for a path whose content shows its format; `None` if none fits."""
+    return next(filter(None, (finder.build(spec, options) for finder in FINDERS.entries())), None)
 
 
 def load_dataset(spec: Any, **attributes: int | str) -> Dataset:
@@ -172,7 +163,7 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
     options = _normalize_options(options)
     source = repr(str(spec)) if isinstance(spec, str | Path) else f"a {type(spec).__name__}"
     for name in ReadOptions._fields:
-        takers = [entry.usage for entry in DATASETS.entries() if name in entry.names]
+        takers = [entry.usage for entry in DATASETS.summarize() if name in entry.names]
         if takers and getattr(options, name) and name not in entry.names:
             raise InputError(f"--{name} is not used by {source}; it belongs to {', '.join(takers)}")
     exclusion = contextlib.nullcontext() if entry is DATASETS.own.get(entry.name) else run_exclusively()
@@ -196,9 +187,9 @@ def read_dataset(spec: Any, options: ReadOptions) -> Dataset:
     return dataset._replace(notes=tuple(dict.fromkeys((*dataset.notes, *check_arrays(dataset, source)))))
 
 
-def open_dataset(spec: Any, options: ReadOptions) -> Splits | None:
+def open_dataset(spec: Any, options: ReadOptions, entry: DatasetEntry | None = None) -> Splits | None:
     """Return the splits of a dataset before any preprocessing; `None` if its registry entry has no `read` function."""
-    entry = find_dataset(spec)
+    entry = entry or find_dataset(spec)
     if not entry.read:
         return None
     arguments = [_find_source(spec)] if entry.form else DATASETS.parse(as_spec(spec)).arguments

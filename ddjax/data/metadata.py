@@ -14,7 +14,7 @@ from ddjax.data.partitioning.options import SplitOptions
 from ddjax.data.preprocessing.padding import Padding, infer_padding
 from ddjax.data.preprocessing.scaling import Scaling, reference_notes, scale_notes
 from ddjax.data.reference_set import ReferenceRecord, ReferenceSet
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 from ddjax.types import Problem
 
 _PADDED_SAMPLE = 10_000  # texts from which the padding is inferred

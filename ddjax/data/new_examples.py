@@ -3,35 +3,29 @@
 import os
 import re
 from collections.abc import Mapping, Sequence
+from functools import singledispatch
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ddjax.backend.remote import find_local_copy
+from ddjax.backend.text_files import COMPRESSED_SUFFIXES, read_text
 from ddjax.data.as_given import encode_given_inputs
+from ddjax.data.assembly import divide_by_split
 from ddjax.data.dataset import Column, Dataset, unlabeled_dataset
 from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import join_names
 from ddjax.data.limits import report_memory_errors
-from ddjax.data.load import find_dataset, load_dataset, open_dataset
+from ddjax.data.load import detect_reader, find_dataset, load_dataset, open_dataset
 from ddjax.data.patterns import is_pattern
 from ddjax.data.preprocessing.tokens import text_attributes
 from ddjax.data.preprocessing.transform import Preprocessing, check_vocabulary, describe_unscaled
-from ddjax.data.readers.folders import open_folder, read_folder
-from ddjax.data.readers.formats import is_table_name, split_suffix
 from ddjax.data.readers.items import to_numpy
-from ddjax.data.readers.listings import list_folder
 from ddjax.data.readers.memory import open_inputs, open_objects
-from ddjax.data.registry import ReadOptions
-from ddjax.data.tabular.array_columns import read_array
-from ddjax.data.tabular.columns import parse_columns
-from ddjax.data.tabular.encoding import read_target
-from ddjax.data.tabular.rearranging import divide_by_split, drop_unlabelled_rows
-from ddjax.data.tabular.table import Table, find_target_column, match_ignoring_case, name_by_position
+from ddjax.data.registry import DatasetEntry, ReadOptions
 from ddjax.data.texts import clean_text
 from ddjax.errors import InputError
-from ddjax.text.files import read_text
 
 
 class NewExamples(NamedTuple):
@@ -93,14 +87,16 @@ def read_new_examples(data: Any, metadata: Mapping[str, Any], options: ReadOptio
         examples, notes = _read_test_split(splits)
         encoded = fitted.encode(examples, options)
         x, input_notes = fitted.scale(encoded)
-    files = examples.by_row("file") if isinstance(examples, Table) else examples.files
-    names = next(iter(examples.file_names.values()), ()) if isinstance(examples, Table) else ()
-    identifiers = {"file": files} if len({*files}) > 1 and files != names else {}
-    if isinstance(examples, Table) and examples.names != name_by_position(len(examples.names)):
-        used = {*encoded.used, *examples.classes, match_ignoring_case(options.target_column, examples.names)}
-        unused = [name for name in examples.names if name not in used and examples.kind(name) == "values"]
-        identifiers |= {name: examples.texts(name) for name in unused}
+    names, identifiers = identify_examples(examples, encoded.used, options)
     return NewExamples(x, names, notes + input_notes, identifiers)
+
+
+@singledispatch
+def identify_examples(
+    examples: Any, used: Sequence[str], options: ReadOptions
+) -> tuple[Sequence[str], dict[str, Sequence[str]]]:
+    """Return the `names` and the `identifiers` of `NewExamples`, whose inputs come from the `used` columns."""
+    return (), {"file": examples.files} if len({*examples.files}) > 1 else {}
 
 
 def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions) -> ExtraTest:
@@ -125,20 +121,30 @@ def read_extra_test(data: Any, metadata: Mapping[str, Any], options: ReadOptions
         splits = divide_by_split(splits, options)
         options = options._replace(**splits.options)
         examples, notes = _read_test_split(splits, needs_labels=True)
-        if isinstance(examples, Table):
-            examples = examples.without_empty_rows()
-            options = options._replace(target_column=_find_target(examples, fitted, options))
-            examples = drop_unlabelled_rows(examples._replace(notes=()), options.target_column)
-            notes += examples.notes
-            y: Any = _read_targets(examples, fitted, options.target_column)
-        else:
-            y, class_notes = _match_classes(examples, fitted)
-            notes += (*examples.notes, *class_notes)
+        examples, options, y, target_notes = read_new_targets(examples, fitted, options)
+        notes += target_notes
         x, input_notes = fitted.scale(fitted.encode(examples, options))
     if y is None or len(x) != len(y):
         raise InputError(f"{_name(data)} has {len(x)} inputs, but {'no' if y is None else len(y)} targets")
     y = fitted.encode_targets(y, f"{_name(data)}: the target")
     return ExtraTest(x, y, tuple(f"{_name(data)}: {note}" for note in notes + input_notes))
+
+
+@singledispatch
+def read_new_targets(
+    examples: Any, fitted: Preprocessing, options: ReadOptions
+) -> tuple[Any, ReadOptions, Any, tuple[str, ...]]:
+    """Return the labelled examples, the options with which to encode them, their raw targets, and notes."""
+    y, class_notes = _match_classes(examples, fitted)
+    return examples, options, y, (*examples.notes, *class_notes)
+
+
+@singledispatch
+def prepare_reference(
+    examples: Any, fitted: Preprocessing, dataset: Dataset, options: ReadOptions
+) -> tuple[Any, Preprocessing]:
+    """Return the examples of a reference set for `dataset`, and the preprocessing that encodes them."""
+    return examples._replace(x=_convert_bytes(examples.x, dataset)), fitted
 
 
 def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
@@ -168,25 +174,21 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
     if dataset.tokens and not dataset.next_token and (lines := _read_lines(spec, dataset.columns, options)):
         texts = unlabeled_dataset(np.array(lines, object))._replace(**text_attributes(lines, [], options))
         return _adapt_reference(spec, texts, dataset)
-    is_folder = _has_text_file_per_example(spec, options)
-    if "documents" in fitted.inputs and is_folder:
-        return read_folder(options, spec)
+    reader = _find_reader_like_training(spec, options)
+    if "documents" in fitted.inputs and reader:
+        return reader.build(options, spec)
     with report_memory_errors(spec):
-        if encodes and (splits := open_folder(options, spec) if is_folder else open_dataset(spec, options)):
+        if encodes and (splits := open_dataset(spec, options, reader)):
             splits = divide_by_split(splits, options)
             options = options._replace(**splits.options)
             examples = splits.readers[splits.training_split()]()
-            has_names = isinstance(examples, Table) or fitted.has_other_names(examples)
+            has_names = not isinstance(examples, Examples) or fitted.has_other_names(examples)
             if has_names or not (tabular or "names" in fitted.inputs):
-                if isinstance(examples, Examples):
-                    examples = examples._replace(x=_convert_bytes(examples.x, dataset))
-                examples = examples.without_empty_rows() if isinstance(examples, Table) else examples
-                if options.is_private and tabular and isinstance(examples, Table):
-                    fitted = fitted.with_categories_of(examples)
+                examples, fitted = prepare_reference(examples, fitted, dataset, options)
                 x, notes, _, missing = fitted.encode(examples, options)
                 masks = (missing, missing[:0]) if missing is not None else None
                 x = x.astype(dataset.x_train.dtype, copy=False)
-                size = fitted.measure_raw(examples, options)
+                size = fitted.extraction.measure_raw(examples, options) if fitted.extractor else 0
                 source = {"feature_extractor": {"raw_bytes": size}} if size else {}
                 return unlabeled_dataset(x, columns=fitted.columns, notes=notes, missing=masks, source=source)
     shape = dataset.x_train.shape[1:]
@@ -205,7 +207,9 @@ def read_reference(spec: str, dataset: Dataset, **attributes: Any) -> Dataset:
 
 def _read_lines(spec: str, columns: Sequence[Column], options: ReadOptions) -> list[str]:
     """Return the lines of a `.txt` file, unless it is a table with the column of texts among the training `columns`."""
-    is_text_file = find_dataset(spec).form and split_suffix(os.path.basename(spec))[1] == ".txt"
+    is_text_file = find_dataset(spec).form and spec.lower().endswith(
+        tuple(f".txt{end}" for end in ("", *COMPRESSED_SUFFIXES))
+    )
     if not is_text_file or is_pattern(spec):
         return []
     text = read_text(find_local_copy(spec), ".txt", options.encoding)
@@ -263,19 +267,15 @@ def _name(data: Any) -> str:
     return str(data) if isinstance(data, str | Path) else "the new examples"
 
 
-def _has_text_file_per_example(spec: str | Path, options: ReadOptions) -> bool:
-    """Return whether a path has texts or signals like the training data; by their names alone, they may be tables."""
-    if not options.file_medium or not os.path.exists(os.path.expanduser(spec)):
-        return False
-    listing = list_folder(options, str(spec))
-    return listing.medium == options.file_medium and not any(map(is_table_name, listing.other_files))
+def _find_reader_like_training(spec: str | Path, options: ReadOptions) -> DatasetEntry | None:
+    """Return the reader of a path that has texts or signals like the training data; their names may suggest tables."""
+    is_candidate = options.file_medium and os.path.exists(os.path.expanduser(spec))
+    return detect_reader(str(spec), options) if is_candidate else None
 
 
 def _open_splits(spec: str | Path, options: ReadOptions) -> Splits:
     """Return the splits of a dataset; if its registry entry has no `read` function, return only its test set."""
-    if _has_text_file_per_example(spec, options):
-        return open_folder(options, str(spec))
-    if splits := open_dataset(spec, options):
+    if splits := open_dataset(spec, options, _find_reader_like_training(spec, options)):
         return splits
     dataset = load_dataset(spec, **_attributes_for(spec, options))
     raw = dataset.raw
@@ -290,11 +290,11 @@ def _attributes_for(spec: str | Path, options: ReadOptions) -> dict[str, Any]:
     return {name: value for name, value in options._asdict().items() if name in names}
 
 
-def _read_test_split(splits: Splits, needs_labels: bool = False) -> tuple[Examples | Table, tuple[str, ...]]:
+def _read_test_split(splits: Splits, needs_labels: bool = False) -> tuple[Any, tuple[str, ...]]:
     """Read the test split, else the validation split, else the training split; also return notes on unread data."""
     for name in splits.test_splits() or [splits.training_split()]:
         examples = splits.readers[name]()
-        if not needs_labels or isinstance(examples, Table) or examples.y is not None:
+        if not needs_labels or not isinstance(examples, Examples) or examples.y is not None:
             break
     return examples, splits.notes + splits.unused_notes(name)
 
@@ -311,37 +311,3 @@ def _match_classes(examples: Examples, fitted: Preprocessing) -> tuple[Any, tupl
     if are_numbered and are_named and 0 <= y.min() <= y.max() < len(fitted.classes):
         return np.array(fitted.classes)[y], (f"the labels 0, 1, … stand for {join_names(fitted.classes, 2)}",)
     return y, ()
-
-
-def _find_target(table: Table, fitted: Preprocessing, options: ReadOptions) -> str:
-    """Return the name of the column that holds a table's targets: `options.target_column` if it is set.
-
-    Otherwise, choose the first column that was not an input during training, preferring columns of type `ClassLabel`.
-    Raise `InputError` if there is no candidate, or if there are several and the run recorded no table columns.
-    """
-    if options.target_column:
-        return find_target_column(str(options.target_column), table.names)
-    if table.file_names and "label" in table.names:
-        return "label"
-    raw = fitted.raw
-    inputs = [*(column.name for column in raw.columns), *raw.inputs.get("names", ()), *table.unnamed, *table.file_names]
-    inputs += [options.input_key, options.owner_key, *options.ignore_columns.split("+")]
-    names = [name for name in table.names if name.casefold() not in map(str.casefold, inputs)]
-    names = [name for name in names if name in table.classes] or [
-        name for name in names if table.kind(name) == "values"
-    ]
-    if not names or (names[1:] and not raw.columns):
-        raise InputError(f"{table.path}: --target_column must name the column with the targets")
-    return names[0]
-
-
-def _read_targets(table: Table, fitted: Preprocessing, name: str) -> np.ndarray:
-    """Return the targets in the column `name`, not yet encoded as labels.
-
-    A `ClassLabel` column yields class names instead of indices if the training data used any of these names.
-    """
-    table.check_columns([name])
-    if table.kind(name) != "values" or table.file_names or {*table.classes.get(name, ())} & {*fitted.classes}:
-        return read_array(table, name, table.rows) if name not in table.classes else np.array(table.texts(name))
-    numbers = [column.name for column in fitted.columns if column.kind == "number" and column.name in table.untyped]
-    return read_target(table, name, parse_columns(table, [name, *numbers], name)[name])  # they show the decimal sign

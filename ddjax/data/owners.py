@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from ddjax.data.dataset import Dataset
-from ddjax.text.ordering import sort_names
+from ddjax.text import sort_names
 
 
 def sort_owners(dataset: Dataset) -> Dataset:

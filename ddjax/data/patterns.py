@@ -1,11 +1,11 @@
 """Paths with wildcards and named fields, such as `scans/{split}/{label}/*.png`, as in Snakemake and Intake."""
 
+import operator
 import os
 import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ddjax.data.readers.formats import list_names
 from ddjax.errors import InputError
 
 _WILDCARD = re.compile(r"(\*+|\{[^\W\d]\w*\})")
@@ -82,3 +82,30 @@ def match_files(pattern: str | Path) -> Matches:
             f"no file matches {str(pattern)!r}; one of the files is {str(root / similar[len(similar) // 2])!r}"
         )
     return Matches(root, fields, [name for name in names if name not in fields] if len(fields) < len(names) else [])
+
+
+def list_names(root: Path, depth: int | None = None) -> list[str]:
+    """List the paths, relative to `root`, of all files that are not hidden, in sorted order; links are followed.
+
+    A folder that cannot be read counts as a file, with a slash at its end. `depth` limits the levels of subfolders.
+    """
+    names = []
+
+    def add_folder(path: str, prefix: str, ancestors: tuple[str, ...]) -> None:
+        with os.scandir(path) as listing:
+            entries = sorted(listing, key=operator.attrgetter("name"))
+        for entry in entries:
+            name = entry.name
+            if name[0] == "." or name == "__MACOSX":
+                continue
+            if not entry.is_dir():
+                names.append(prefix + name)
+            elif not os.access(entry.path, os.R_OK):
+                names.append(f"{prefix}{name}/")
+            elif depth is None or len(ancestors) <= depth:
+                real = os.path.realpath(entry.path) if entry.is_symlink() else os.path.join(ancestors[-1], name)
+                if real not in ancestors:
+                    add_folder(entry.path, f"{prefix}{name}/", (*ancestors, real))
+
+    add_folder(str(root), "", (os.path.realpath(root),))
+    return names

@@ -12,7 +12,7 @@ from ddjax.backend.offsets import list_rows
 from ddjax.backend.placement import as_flat_examples
 from ddjax.data import references
 from ddjax.data.copies import PRIVACY, find_copies, gather_copies, have_copy_among, put_copies_together
-from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset
+from ddjax.data.dataset import INPUT_FIELDS, TARGET_FIELDS, Dataset, list_input_names
 from ddjax.data.digests import digest_arrays
 from ddjax.data.load import load_dataset
 from ddjax.data.metadata import Metadata, Rows, collect_notes, describe_owners, describe_problem
@@ -49,7 +49,6 @@ from ddjax.data.public import PublicRows, check_shapes, fit_table, select_basis,
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.data.rows import LazyRows
 from ddjax.data.sparse import MATRIX
-from ddjax.data.tabular.encoding import list_input_names
 from ddjax.errors import InputError, warn_user
 from ddjax.learning.tasks import infer_task
 from ddjax.networks import as_network

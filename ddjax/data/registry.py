@@ -1,12 +1,12 @@
-"""Registries of datasets and partitions."""
+"""Registries of datasets, of the forms in which their examples come, and of partitions."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ddjax.data.copies import PRIVACY
-from ddjax.data.examples import Splits
+from ddjax.data.examples import Examples, Splits
 from ddjax.errors import InputError
 from ddjax.registry import Choice, Entry, Registry
 
@@ -124,7 +124,7 @@ class DatasetEntry(Entry):
       form: placeholder for the path in help texts, such as `FILE.csv`; empty for a named dataset.
       suffixes: extensions of files in this format, in lower case and without a compression suffix such as `.gz`.
       recognize: function that returns whether an existing path has this format; it is used for paths without one of the
-        `suffixes`.
+        `suffixes`, and for suffixes that several formats have.
       beside: function that takes the path of a file and returns the path of an accompanying file that is also read,
         such as a test file. The function returns `None` if there is no such file.
       generated: whether the dataset is generated, with as many training examples as `ReadOptions.train` says.
@@ -167,6 +167,35 @@ class PartitionEntry(Entry):
     overlaps: bool = False
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class MediumEntry(Entry):
+    """Registry entry for inputs that are not yet arrays of one shape, under the name of their `Examples.kind`.
+
+    `build(path, train, test, options)` returns both splits with such arrays, and notes for the user.
+
+    Attributes:
+      encode: `(Examples, Inputs) → (x, notes)`, which gives new examples the form of the training inputs.
+      convert: `(Dataset, source) → Dataset`, which turns the arrays of the final splits into the inputs of models.
+    """
+
+    encode: Callable[[Examples, Any], tuple[Any, Sequence[str]]]
+    convert: Callable[[Any, Any], Any] = lambda dataset, source: dataset
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class ObjectEntry(Entry):
+    """Registry entry for in-memory data whose fields have names, under the name that `kind_of` gives them.
+
+    `build(data)` converts one dataset, and `collection`, a subclass of `memory.Objects`, holds the results.
+
+    Attributes:
+      format: name of the entry in `DATASETS` that takes such data.
+    """
+
+    collection: Any
+    format: str
+
+
 class _Partitions(Registry[PartitionEntry]):
     def parse(self, spec: str) -> Choice[PartitionEntry]:
         """Parse a partition's name with its arguments, such as `indices:FILE`.
@@ -182,4 +211,10 @@ class _Partitions(Registry[PartitionEntry]):
 
 
 DATASETS: Registry[DatasetEntry] = Registry("dataset")
+MEDIA: Registry[MediumEntry] = Registry("medium")
+OBJECTS: Registry[ObjectEntry] = Registry("object")
+# `build(spec, options)` returns the `DatasetEntry` for a path whose suffix does not tell its format, or `None`.
+FINDERS: Registry[Entry] = Registry("finder")
+# `build(Preprocessing)` returns what computes the features of raw examples; see `Preprocessing.extraction`.
+EXTRACTORS: Registry[Entry] = Registry("extractor")
 PARTITIONS: Registry[PartitionEntry] = _Partitions("partition")

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from ddjax.algorithms.events import Activity
-from ddjax.algorithms.methods.algorithm import count_examples
+from ddjax.algorithms.ledger import count_examples
 from ddjax.backend.sharding import to_host
 from ddjax.experiments import guarantees
 from ddjax.experiments.construction.experiment import Experiment

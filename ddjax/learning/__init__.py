@@ -10,11 +10,11 @@ from ddjax.learning.optimizers import OPTIMIZERS
 from ddjax.learning.population import LocalStep, LossTerm, Phase, Population, single_group
 from ddjax.learning.proxy import with_proxy
 from ddjax.learning.reference_phase import distill_on_reference
-from ddjax.learning.sharpness import with_sharpness_awareness
 from ddjax.learning.step_size import stable_step_size
 from ddjax.learning.supervised import MIN_TEMPERATURE, supervised_learner
 from ddjax.learning.tasks import CLASSIFICATION, REGRESSION, TASKS, Task, infer_task
 from ddjax.learning.weights import with_weights
+from ddjax.learning.wrappers import with_sharpness_awareness
 
 __all__ = [
     "AUGMENTATIONS",

@@ -11,7 +11,7 @@ import numpy as np
 from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError, check_number
 from ddjax.learning.population import Population
-from ddjax.text.phrases import install_hint
+from ddjax.text import install_hint
 from ddjax.types import Capacity, Problem, Protection, working_dtype
 
 # Uniform float32 numbers are multiples of this number; so are the sampling rates, which are therefore exact.

@@ -6,7 +6,7 @@ stored.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +15,7 @@ from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.backend.plan import current_plan
 from ddjax.backend.purposes import is_tracing_for
 from ddjax.backend.unstable import is_tracer
-from ddjax.types import Learner, PyTree, StepInfo
+from ddjax.types import PyTree
 
 
 class RoundKeys(NamedTuple):
@@ -184,13 +184,3 @@ def take_steps(
     shapes = jax.eval_shape(step, start, jnp.int32(0))[1]
     zeros = jax.tree.map(lambda shape: jnp.zeros(shape.shape, shape.dtype), shapes)
     return jax.lax.fori_loop(0, count if stops_early else most, add, (start, zeros))
-
-
-def with_full_batches(learner: Learner) -> Learner:
-    """Wrap a learner so that it ignores the weights of a minibatch, which the caller knows to have no padding."""
-
-    def gradient(key: jax.Array, params: PyTree, batch: tuple, *public: Any, **term: Any) -> tuple[PyTree, StepInfo]:
-        x, y, _, *rest = batch
-        return learner.gradient(key, params, (x, y, None, *rest), *public, **term)
-
-    return learner._replace(gradient=gradient)

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 from ddjax.backend.placement import gather_device_examples
 from ddjax.learning.draws import make_minibatch_sampler
 from ddjax.learning.population import Population, class_frequencies
+from ddjax.learning.wrappers import with_update
 from ddjax.types import Device, Problem, PyTree
 
 _ALL = slice(None)
@@ -33,7 +34,7 @@ def compute_gradients(
     """
     (group,) = population.groups
     streams = _list_streams(population.size, draw)[ids]
-    group = group._replace(learner=group.learner._replace(update=lambda device, gradient: Device(gradient, ())))
+    group = group._replace(learner=with_update(group.learner, lambda device, gradient: Device(gradient, ())))
     single = dataclasses.replace(
         population, batch_size=0 if full else population.batch_size, local_steps=1, local_epochs=0
     )

@@ -69,21 +69,19 @@ class Group(NamedTuple):
         has_dummies = total % shards != 0  # they pad the shards to equal sizes
         # A core that skips its dummy devices helps the others with their convolutions.
         skips_dummies = has_dummies and self.chunk == 1 and current_plan().hardware.has_cheap_loops
-
-        def apply_on_shard(shared: PyTree, *arguments: PyTree):
-            real = None
-            if skips_dummies:
-                rows = math.ceil(total / shards)
-                real = jnp.clip(total - rows * jax.lax.axis_index(sharding.AXIS), 0, rows)
-            return self._map(jax.vmap(partial(function, shared)), *arguments, real_devices=real)
-
+        apply_on_shard = partial(self._map_shard, function, total if skips_dummies else None)
         return map_device_shards(apply_on_shard, shared, carried, *arguments)
 
-    def _map(self, function: Callable, carried: PyTree, *arguments: PyTree, real_devices: jax.Array | None = None):
-        """Apply a vectorized `function` to one shard's devices, a chunk at a time.
+    def _map_shard(self, function: Callable, total: int | None, shared: PyTree, carried: PyTree, *arguments: PyTree):
+        """Apply `function` to one shard's devices, a chunk at a time.
 
-        If `real_devices` is given, each chunk has one device, and the loop ends after that many devices.
+        If the `total` of all shards is given, each chunk has one device, and the loop skips the dummy devices.
         """
+        real_devices = None
+        if total is not None:
+            rows = math.ceil(total / sharding.shard_count())
+            real_devices = jnp.clip(total - rows * jax.lax.axis_index(sharding.AXIS), 0, rows)
+        function = jax.vmap(partial(function, shared))
         devices = jax.tree.leaves((carried, arguments))[0].shape[0]
         max_chunk = self.chunk or self._fitting(devices, function, carried, *arguments)
         nodes = jax.tree.leaves(arguments, is_leaf=lambda node: isinstance(node, Offsets))
@@ -95,19 +93,17 @@ class Group(NamedTuple):
         size = _choose_even_chunk(devices, max_chunk)
         function = jax.jit(function, inline=True)  # so that the loop reuses the trace that finds the shapes
 
-        def compute(start: Any, size: int, carried: PyTree):
-            return function(
-                *jax.tree.map(lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, start, size), (carried, *arguments))
-            )
+        def select(start: Any, size: int, carried: PyTree) -> PyTree:
+            return jax.tree.map(lambda leaf: jax.lax.dynamic_slice_in_dim(leaf, start, size), (carried, *arguments))
 
         def apply(start: Any, size: int, carried: PyTree, outputs: PyTree):
             def put(leaf, values):
                 return jax.lax.dynamic_update_slice_in_dim(leaf, values, start, 0)
 
-            new_carried, part_outputs = compute(start, size, carried)
+            new_carried, part_outputs = function(*select(start, size, carried))
             return jax.tree.map(put, carried, new_carried), jax.tree.map(put, outputs, part_outputs)
 
-        shapes = jax.eval_shape(partial(compute, 0, size), carried)[1]
+        shapes = jax.eval_shape(function, *jax.eval_shape(partial(select, 0, size), carried))[1]
         outputs = jax.tree.map(lambda shape: jnp.zeros((devices, *shape.shape[1:]), shape.dtype), shapes)
         full_chunks = devices // size
         count = full_chunks if real_devices is None else real_devices

@@ -13,6 +13,7 @@ from ddjax.errors import InputError
 from ddjax.learning.dataflow import find_last_layer
 from ddjax.learning.features import exact_matmul, feature_width, pooling_matrix
 from ddjax.learning.population import Population
+from ddjax.learning.wrappers import with_update
 from ddjax.models.parameters import by_name, from_names
 from ddjax.types import Device, Learner, Problem, PyTree
 
@@ -80,7 +81,7 @@ class _HeadAccess:
         def update(device: Device, gradient: PyTree) -> Device:
             return learner.update(device, self.write(gradient, self._read(gradient, np.transpose)))
 
-        self.learner = learner if size == width else learner._replace(update=update)
+        self.learner = learner if size == width else with_update(learner, update)
 
     def read(self, params: PyTree) -> Head:
         """Return the head that best approximates the last layer in `params`, by least squares."""

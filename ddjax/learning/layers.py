@@ -1,4 +1,4 @@
-"""Functions that find a model's last layer and normalization layers, and that restrict training to some layers."""
+"""Functions that find a model's last layer and its normalization layers."""
 
 import re
 from collections.abc import Collection
@@ -10,10 +10,10 @@ from flax import nnx
 from ddjax.backend.unstable import open_program
 from ddjax.errors import unknown_name_error
 from ddjax.learning.dataflow import find_last_layer
+from ddjax.models.converted import ConvertedModule
 from ddjax.models.parameters import by_name, from_names
-from ddjax.models.pytorch.graph import find_networks
 from ddjax.models.views import OnView
-from ddjax.types import Device, Learner, Problem, PyTree
+from ddjax.types import Learner, Problem, PyTree
 
 # Libraries define many classes of their own, such as LlamaRMSNorm or LayerNorm2d, which share no base class.
 _NORMALIZATION = re.compile(r"(?<!weight)(?<!spectral)norm(ali[sz]ation)?(_?\dd)?$", re.IGNORECASE)
@@ -30,8 +30,9 @@ def find_normalization_layers(module: nnx.Module, linen_layers: Any = ()) -> fro
     classes = {path: tuple(kind.__name__ for kind in type(layer).__mro__) for path, layer in nnx.iter_modules(module)}
     prefix = ("model",) if isinstance(module, OnView) else ()
     classes |= {(*prefix, name): kinds for name, kinds in linen_layers}
-    for path, network in find_networks(module).items():
-        classes |= {(*path, name): kinds for name, kinds in network.layers.items()}
+    for path, layer in nnx.iter_modules(module):
+        if isinstance(layer, ConvertedModule):
+            classes |= {(*path, name): kinds for name, kinds in layer.layer_classes.items()}
     return frozenset(
         ".".join(map(str, path))
         for path, kinds in classes.items()
@@ -65,14 +66,3 @@ def mark_last_layer(learner: Learner, problem: Problem, head: Collection[str] = 
             raise unknown_name_error("layer of the head", layer, {name.rpartition(".")[0] or name for name in names})
         marked += members
     return from_names({name: name in marked for name in names}, params)
-
-
-def with_trainable_mask(learner: Learner, trains: PyTree) -> Learner:
-    """Wrap a learner so that its optimizer changes only the parameters for which the mask `trains` is true."""
-
-    def update(device: Device, gradient: PyTree) -> Device:
-        new = learner.update(device, gradient)
-        params = jax.tree.map(lambda marked, new, old: new if marked else old, trains, new.params, device.params)
-        return new._replace(params=params)
-
-    return learner._replace(update=update)

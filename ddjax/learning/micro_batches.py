@@ -1,6 +1,7 @@
 """Gradients of a minibatch as sums over smaller passes, whose activations stay in the cache."""
 
 from collections.abc import Callable
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -14,7 +15,13 @@ def accumulate_gradients(loss: Callable, size: int, params: PyTree, *examples: j
     `loss` returns a sum over its examples, and auxiliary outputs per example. The result is
     `((total loss, auxiliary outputs), gradient)`.
     """
-    return sum_micro_batches(jax.value_and_grad(loss, has_aux=True), size, params, *examples)
+    return differentiate_in_parts(loss, size, examples[0].shape[0])(params, *examples)
+
+
+def differentiate_in_parts(loss: Callable, size: int, count: int) -> Callable:
+    """Make the function `(params, *examples)` that does what `accumulate_gradients` does, for `count` examples."""
+    differentiate = jax.value_and_grad(loss, has_aux=True)
+    return partial(sum_micro_batches, differentiate, size) if 0 < size < count else differentiate
 
 
 def sum_micro_batches(differentiate: Callable, size: int, params: PyTree, *examples: jax.Array):

@@ -1,23 +1,24 @@
-"""The distillation-regularized loss of one device, and its gradient; only this module defines the loss of a learner.
+"""The loss `L_n = private loss + ρ D(s_n, z_n)` of one device, its weight `ρ`, and its gradient.
 
-Private and reference examples share one pass of BatchNorm. It is cheaper than two passes, and as accurate.
+Only this module defines the loss of a learner. Private and reference examples share one pass of BatchNorm. It is
+cheaper than two passes, and as accurate.
 """
 
 import dataclasses
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import optax
 
 from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.learning.batch_axes import crop_outputs
 from ddjax.learning.features import call_with_features
-from ddjax.learning.micro_batches import accumulate_gradients
+from ddjax.learning.micro_batches import accumulate_gradients, differentiate_in_parts
 from ddjax.learning.own_loss import NEEDS_EXAMPLE_LOSSES
-from ddjax.learning.polyak import limit_weight
 from ddjax.learning.pure_model import PureModel
 from ddjax.learning.replay import call_with_activations
 from ddjax.learning.tasks import Task, infer_task
@@ -30,6 +31,56 @@ MIN_CLASS_FREQUENCY = 1e-3
 # With fewer than ten classes, it gets the bound for ten, because a higher one would hide a class that is really rare.
 _MIN_RELATIVE_FREQUENCY = 0.3
 _SMALLEST_TARGET = 1e-18
+_NEGLIGIBLE = 1e-15  # a decrease whose reciprocal can still be squared in float32, as derivatives of a run need
+
+
+class DistillationWeight(NamedTuple):
+    """The weight of the distillation loss in step `t`, `min(f(t) ρ, D / (η(t) ‖∇D‖²))`.
+
+    Attributes:
+      rho: `ρ`, the paper's constant weight.
+      factors: `f`, the warm-up; `None` for the factor 1. It becomes `Learner.weight_factors`.
+      step_sizes: `η`, for Polyak's limit; `None` for no limit. It becomes `Learner.step_sizes`.
+    """
+
+    rho: Any
+    factors: Callable[[jax.Array], jax.Array] | None = None
+    step_sizes: Callable[[jax.Array], jax.Array] | None = None
+
+    def warm_up(self, factor: Any) -> Any:
+        """Return `f(t) ρ`, given `f(t)` or `None`."""
+        return self.rho if factor is None else factor * self.rho
+
+
+def warm_up_weight(steps: int, rounds: Any, count: jax.Array) -> jax.Array:
+    """Return `f(t)` after `count` steps, in a linear warm-up of `rounds` that have these `steps`."""
+    round = count // steps
+    return jnp.where(round < rounds, 0.1 + 0.9 * round / jnp.maximum(rounds, 1), 1)
+
+
+def limit_weight(weight: Any, excess: jax.Array, gradient: PyTree, step_size: Any) -> jax.Array:
+    """Return `min(ρ, D / (η ‖∇D‖²))`; to first order, a step with this weight lowers `D` at most to its minimum.
+
+    Args:
+      weight: `ρ`.
+      excess: `[]` the divergence `D` minus its minimum.
+      gradient: `∇D`.
+      step_size: `η`; at 0, there is no limit.
+    """
+    decrease = step_size * optax.tree.norm(gradient, squared=True)
+    overshoots = (weight * decrease > excess) & (decrease > _NEGLIGIBLE)
+    limit = jnp.maximum(excess, 0) / jnp.where(overshoots, decrease, 1)
+    return jnp.where(overshoots, limit, weight)
+
+
+def scale_step_size(learning_rate: Any, momentum: Any, factor: Any) -> jax.Array:
+    """Return the `η` for `limit_weight` that multiplies the limit by `factor`, or removes it at 0.
+
+    With the momentum `β`, a gradient moves the parameters `1 / (1 − β)` times as far, summed over all later steps,
+    but the largest stable step size also grows by the factor `1 + β`. This rule of thumb combines both.
+    """
+    divisor = jnp.where(factor > 0, factor * (1 - momentum**2), jnp.inf)
+    return learning_rate / divisor
 
 
 class _JointActivations(Activations):
@@ -46,7 +97,7 @@ class DeviceObjective:
 
     model: PureModel
     task: Task
-    distillation_weight: Any
+    weight: DistillationWeight
     divergence: losses.Divergence
     temperature: Any
     logit_adjustment: float
@@ -69,14 +120,13 @@ class DeviceObjective:
         """Compute `L_n`; this is `Learner.objective`."""
         distills = targets is not None
         if distills and self.shares_pass and not separate_passes:
-            return self._evaluate_in_one_pass(self.distillation_weight, params, None, batch, reference, targets, None)[
-                0
-            ]
+            loss, _ = self._evaluate_in_one_pass(self.weight.rho, params, None, batch, reference, targets, mask=None)
+            return loss
         loss, _ = self._make_private_loss(batch, distills)(params, *self._weigh_examples(batch))
         if not distills:
             return loss
         distance, _ = self._measure_divergence(None, None, params, reference, targets, self._weigh_reference(reference))
-        return loss + self.distillation_weight * distance
+        return loss + self.weight.rho * distance
 
     def differentiate(
         self,
@@ -95,13 +145,13 @@ class DeviceObjective:
         weight_factor: Any = None,
     ) -> tuple[PyTree, StepInfo]:
         """Compute the gradient of `L_n`; this is `Learner.gradient`."""
-        weight = self.distillation_weight if weight_factor is None else weight_factor * self.distillation_weight
+        rho = self.weight.warm_up(weight_factor)
         if term and (self.protected or self.model.is_causal):
             name = "epsilon" if self.protected else "next-token prediction"
             raise InputError(f"this algorithm adds a term to the private loss, which does not work with {name}")
         distills = targets is not None
         if distills and self.shares_pass and not (term or separate_passes):
-            differentiate = jax.grad(partial(self._evaluate_in_one_pass, weight), has_aux=True)
+            differentiate = jax.grad(partial(self._evaluate_in_one_pass, rho), has_aux=True)
             gradients, (info, statistics) = differentiate(params, key, batch, reference, targets, mask, target_weights)
             return self.model.with_change(gradients, params, statistics), info
         gradients, statistics, info = self._differentiate_private_loss(key, params, batch, distills, term)
@@ -112,13 +162,12 @@ class DeviceObjective:
         share = self._weigh_reference(reference, mask, target_weights)
         start = self.model.with_statistics(params, statistics)
         measure = partial(self._measure_divergence, key, mask, recorded=recorded)
-        (distance, (s, statistics)), distillation_gradient = accumulate_gradients(
-            measure, self.micro_batch, start, reference, targets, share
-        )
+        differentiate = differentiate_in_parts(measure, self.micro_batch, len(share))
+        (distance, (s, statistics)), distillation_gradient = differentiate(start, reference, targets, share)
         if step_size is not None:  # reads no private example, so DP-SGD keeps its guarantee
             excess = distance - self._measure_least_divergence(targets, share)
-            weight = limit_weight(weight, excess, self.model.trained(distillation_gradient), step_size)
-        gradients = jax.tree.map(lambda a, b: a + weight * b, gradients, distillation_gradient)
+            rho = limit_weight(rho, excess, self.model.trained(distillation_gradient), step_size)
+        gradients = jax.tree.map(lambda private, public: private + rho * public, gradients, distillation_gradient)
         info = info._replace(distillation_loss=distance, soft_decisions=s)
         return self.model.with_change(gradients, params, statistics), info
 
@@ -182,7 +231,7 @@ class DeviceObjective:
         frequencies = batch[3]
         least: Any = MIN_CLASS_FREQUENCY
         if distills and self.divergence not in (losses.kl, losses.cross_entropy):
-            least = jnp.where(self.distillation_weight > 0, _MIN_RELATIVE_FREQUENCY / max(len(frequencies), 10), least)
+            least = jnp.where(self.weight.rho > 0, _MIN_RELATIVE_FREQUENCY / max(len(frequencies), 10), least)
         shift = self.logit_adjustment * jnp.log(jnp.maximum(frequencies, least))
         return lambda out, y: self.compute_example_losses(out + shift, y)
 
@@ -257,7 +306,7 @@ class DeviceObjective:
 
     def _evaluate_in_one_pass(
         self,
-        distillation_weight: Any,
+        rho: Any,
         params: PyTree,
         key: jax.Array | None,
         batch: tuple,
@@ -279,7 +328,7 @@ class DeviceObjective:
         loss = (self._make_adjusted_loss(batch, distills=True)(private_out, y) * share).sum()
         compared, s = self.task.compared(reference_out, self.temperature)
         distance = (self.divergence(compared, targets) * self._weigh_reference(reference, mask, target_weights)).sum()
-        return loss + distillation_weight * distance, (StepInfo(loss, distance, s), statistics)
+        return loss + rho * distance, (StepInfo(loss, distance, s), statistics)
 
 
 def _uniform_weights(reference: jax.Array, mask: jax.Array | None = None) -> jax.Array:

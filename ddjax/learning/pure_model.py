@@ -31,6 +31,7 @@ from ddjax.learning.layers import find_normalization_layers
 from ddjax.learning.losses import lift_masked_logits
 from ddjax.learning.optimizers import CountsRounds, count_accumulated_updates
 from ddjax.models.build import Constructor
+from ddjax.models.converted import ConvertedModule
 from ddjax.models.dense import Dense
 from ddjax.models.flax.conventions import find_prediction
 from ddjax.models.flax.examination import name_constants
@@ -47,10 +48,9 @@ from ddjax.models.flax.split import (
 )
 from ddjax.models.flax.substitution import call_with_substitutes
 from ddjax.models.kernels.operations import allow_kernels
+from ddjax.models.layers import select_last_token
 from ddjax.models.normalization import weighted_examples
 from ddjax.models.parameters import by_name, drop_empty_entries, name_path
-from ddjax.models.pytorch import TorchModule
-from ddjax.models.pytorch.graph import select_last_token
 from ddjax.models.views import OnView
 from ddjax.stacked import fill_missing
 from ddjax.types import Device, PyTree, working_dtype
@@ -111,7 +111,7 @@ class PureModel:
         self._constants = name_constants(self._behavior, module) if self._behavior else frozenset()
         layers = [layer for _, layer in nnx.iter_modules(module)]
         self._may_mask = classifies and any(map(_is_foreign, layers))
-        self._may_cache_traces = any(_is_foreign(layer) and not isinstance(layer, TorchModule) for layer in layers)
+        self._may_cache_traces = any(_is_foreign(layer) and not isinstance(layer, ConvertedModule) for layer in layers)
         # Tracing takes time, and the models of ddjax return logits.
         names_logits = self._behavior and isinstance(self._behavior.returned[0], Mapping)
         self._inspected = self._may_mask and not names_logits
@@ -124,7 +124,7 @@ class PureModel:
         self.loss: Any = self._model.loss or getattr(module, "_ddjax_loss", None)
         self.starts = getattr(module, "_ddjax_starts", None)
         self.normalization = find_normalization_layers(module, self._behavior.layers if self._behavior else ())
-        self.frozen = "".join(layer.frozen for layer in layers if isinstance(layer, TorchModule))
+        self.frozen = "".join(layer.frozen for layer in layers if isinstance(layer, ConvertedModule))
         if self._model.frozen:
             self.frozen += self._model.frozen.digest
         self.num_outputs = self._count_outputs()
@@ -404,7 +404,7 @@ def optimizer_steps(
 
 def _is_foreign(layer: nnx.Module) -> bool:
     """Return whether a user has written the computation of a layer."""
-    wrappers = TorchModule | FunctionalModule | nnx.Sequential | nnx.bridge.ToNNX
+    wrappers = ConvertedModule | FunctionalModule | nnx.Sequential | nnx.bridge.ToNNX
     return not is_library_layer(layer) or isinstance(layer, wrappers)
 
 

@@ -12,7 +12,7 @@ from ddjax.errors import InputError
 from ddjax.learning import losses
 from ddjax.learning.sealing import Withheld
 from ddjax.models.packing import WORD
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 from ddjax.types import Problem
 
 

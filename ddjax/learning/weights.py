@@ -8,9 +8,10 @@ import jax.numpy as jnp
 
 from ddjax.errors import InputError
 from ddjax.learning.layers import mark_last_layer
+from ddjax.learning.wrappers import with_initial_parameters
 from ddjax.models.parameters import by_name, from_names
-from ddjax.text.phrases import format_count
-from ddjax.types import Device, Learner, Problem
+from ddjax.text import format_count
+from ddjax.types import Learner, Problem, PyTree
 
 
 def with_weights(learner: Learner, weights: Mapping[str, Any], problem: Problem) -> Learner:
@@ -42,15 +43,15 @@ def with_some_weights(learner: Learner, weights: Mapping[str, Any]) -> Learner:
     like = jax.eval_shape(learner.init, jax.random.key(0)).params
     random = by_name(like).keys() - weights.keys()
 
-    def init(key: jax.Array) -> Device:
+    def draw(key: jax.Array) -> PyTree:
         drawn = by_name(learner.init(key).params) if random else {}
         leaves = {
             name: drawn[name] if name in random else jnp.asarray(weights[name], leaf.dtype)
             for name, leaf in by_name(like).items()
         }
-        return learner.restart(from_names(leaves, like))
+        return from_names(leaves, like)
 
-    return learner._replace(init=init)
+    return with_initial_parameters(learner, draw)
 
 
 def find_unmatched_weights(

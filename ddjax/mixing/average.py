@@ -21,7 +21,8 @@ def weighted_average() -> Mixer:
     """
 
     def mix(key: jax.Array, x: PyTree, state: MixerState, network: NetworkRound):
-        return network.received.product(x), state, one_message_per_link(network)
+        w = network.received  # the mixing matrix, without the links that have failed in this round
+        return w.product(x), state, one_message_per_link(network)
 
     return uncompressed_mixer(mix, name="average", traits={"linear"}, plain_mean=mix)
 

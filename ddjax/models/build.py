@@ -14,6 +14,7 @@ from jax import lax
 from ddjax.backend.plan import current_plan
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.models import convolution as products
+from ddjax.models.converted import ConvertedModule
 from ddjax.models.flax.examination import Behavior, make_example
 from ddjax.models.frozen import FrozenParameters
 from ddjax.models.inspection import examine_entry
@@ -21,12 +22,11 @@ from ddjax.models.kernels import operations as kernels
 from ddjax.models.modules import NetworkEntry, is_users_jax_model, module_entry
 from ddjax.models.ngrams import OnNgrams
 from ddjax.models.packing import Interface
-from ddjax.models.pytorch import TorchModule
 from ddjax.models.registry import ACTIVATIONS, MODELS
 from ddjax.models.source import make_module
 from ddjax.models.views import WHOLE_INPUT, FeatureView, OnView
 from ddjax.registry import partition_spec
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 CONVOLUTIONS: dict[str, Callable] = {
     "kernels": kernels.conv_general_dilated,
@@ -189,7 +189,7 @@ def build_constructor(
 
         module = model(rngs) if view.is_whole else OnView(model, *view.find_range(full_shape), rngs)
         for _, layer in nnx.iter_modules(module):
-            if isinstance(layer, nnx.Conv | TorchModule):
+            if isinstance(layer, nnx.Conv | ConvertedModule):
                 layer.conv_general_dilated = convolve
             elif isinstance(layer, OnNgrams):
                 layer.counts_ngrams = counts_ngrams

@@ -10,10 +10,10 @@ import jax
 import numpy as np
 from flax import nnx
 
+from ddjax.backend.hashing.fingerprints import Fingerprint, fingerprint_arrays
 from ddjax.backend.memo import count_constants
 from ddjax.calls import read_signature
 from ddjax.errors import InputError
-from ddjax.hashing.fingerprints import Fingerprint, fingerprint_arrays
 from ddjax.types import PyTree
 
 Path = tuple[Any, ...]

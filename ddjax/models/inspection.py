@@ -10,16 +10,15 @@ import numpy as np
 from flax import nnx
 
 from ddjax.errors import InputError
-from ddjax.models.conversion import convert_torch_module
+from ddjax.models.converted import LIBRARIES
 from ddjax.models.flax.examination import Behavior, Expectation, examine_model, make_example
-from ddjax.models.hub import is_pretrained
 from ddjax.models.modules import (
     NetworkEntry,
     is_converted,
     is_users_jax_model,
 )
+from ddjax.models.origins import is_pretrained
 from ddjax.models.packing import Interface
-from ddjax.models.pytorch.state import torch_state
 from ddjax.models.registry import ACTIVATIONS, MODELS, ModelEntry
 from ddjax.models.source import make_module
 from ddjax.models.traits import ModelTraits, find_traits
@@ -101,9 +100,8 @@ def check_embeddings(name: str, largest: int, length: int, outputs: int, adapter
     """
     entry = MODELS[name]
     if isinstance(entry, NetworkEntry) and not is_pretrained(name) and is_converted(entry):
-        network = convert_torch_module(entry.source, (length,), outputs, True, adapters, causal)
-        with torch_state():
-            network.check_token_ids(np.full((2, length), largest, np.int64))
+        ids = np.full((2, length), largest, np.int64)
+        LIBRARIES[entry.source.library].check_token_ids(entry.source, ids, outputs, adapters, causal)
 
 
 def inspect_model(

@@ -162,3 +162,9 @@ class GroupNorm(nnx.GroupNorm):
     def __call__(self, x: jax.Array) -> jax.Array:  # type: ignore[override]
         """Normalize images `[B, H, W, C]`."""
         return normalize_groups(x, self.num_groups, self.epsilon, self.scale[...], self.bias[...])
+
+
+def select_last_token(outputs: jax.Array, x: jax.Array) -> jax.Array:
+    """Return the rows `[B, K]` of `outputs` `[B, L, K]` at the last token of each text of `x` `[B, L]`."""
+    last = jnp.maximum((x > 0).sum(1) - 1, 0)
+    return jnp.take_along_axis(outputs, last[:, None, None], 1)[:, 0]

@@ -1,4 +1,4 @@
-"""Registry entries for users' models: classes, modules, constructors, pairs of functions, and pretrained models."""
+"""Registry entries for users' models: classes, modules, constructors and pairs of functions."""
 
 import functools
 import inspect
@@ -11,12 +11,11 @@ import jax.numpy as jnp
 from flax import nnx
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.models.conversion import convert_torch_module
+from ddjax.models.converted import HUBS, LIBRARIES
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.flax.functional import Functions, wrap_linen, wrap_pair
-from ddjax.models.hub import Pretrained, is_pretrained, load_language_model, load_pretrained
 from ddjax.models.mlp import mlp_entry
-from ddjax.models.pytorch import CausalTorchModule, TorchModule
+from ddjax.models.origins import is_pretrained
 from ddjax.models.recognition import (
     find_library,
     name_model,
@@ -70,41 +69,15 @@ def module_entry(source: Any, name: str = "", causal: Callable | None = None) ->
       causal: constructor for next-token prediction (see `ModelEntry.causal`). By default, `source` is used, and its
         module must map token ids `[B, L]` to logits `[B, L, K]`.
     """
-    name = name or name_model(source)
-    build = functools.partial(_build_module, Source(source, name))
+    return source_entry(Source(source, name or name_model(source)), causal)
+
+
+def source_entry(source: Source, causal: Callable | None = None, pretrained: Any = None) -> ModelEntry:
+    """Make the entry for the model of a source; the other arguments are attributes of `ModelEntry`."""
+    build = functools.partial(build_module, source)
     causal = causal or functools.partial(build, tokens=True, causal=True)
-    return NetworkEntry(name, build, on_tokens=functools.partial(build, tokens=True), causal=causal, activates=False)
-
-
-@functools.cache
-def _language_model(name: str, pretrained: Pretrained) -> Source:
-    """Load a pretrained language model together with its own head for next-token prediction, once per process."""
-    from ddjax.models.pytorch.fine_tuned import LanguageModel
-
-    return Source(LanguageModel(load_language_model(name)), name)
-
-
-@functools.cache
-def _pretrained_entry(name: str, pretrained: Pretrained) -> ModelEntry:
-    """Make the model registry entry for a pretrained model.
-
-    The model gets a new linear head, except in next-token prediction, where it keeps its own head.
-    """
-
-    def build(num_classes: int) -> Any:
-        from ddjax.models.pytorch.fine_tuned import FineTuned
-
-        return FineTuned(pretrained, num_classes, pretrained.origin.stated_colors)
-
-    def causal(
-        input_shape: tuple[int, ...], outputs: int, activation: Activation, rngs: nnx.Rngs, adapters: str = ""
-    ) -> Any:
-        source = _language_model(name, pretrained)
-        return _build_module(source, input_shape, outputs, activation, rngs, True, adapters, causal=True)
-
-    entry = cast(NetworkEntry, module_entry(build, name, causal))
-    entry.source._library = "torch"
-    return entry
+    on_tokens = functools.partial(build, tokens=True)
+    return NetworkEntry(source.name, build, on_tokens=on_tokens, causal=causal, activates=False, pretrained=pretrained)
 
 
 def _find_unregistered_entry(name: str) -> ModelEntry:
@@ -112,7 +85,9 @@ def _find_unregistered_entry(name: str) -> ModelEntry:
 
     The name must denote a pretrained model or an MLP such as `mlp_32_16`; otherwise `InputError` is raised.
     """
-    if entry := _pretrained_entry(name, load_pretrained(name)) if is_pretrained(name) else mlp_entry(name):
+    for hub in HUBS.entries() if is_pretrained(name) else ():
+        return hub.build(name)
+    if entry := mlp_entry(name):
         return entry
     raise InputError(
         f"{unknown_name_error('model', name, MODELS)}; pretrained models have a slash, as in facebook/dinov2-small "
@@ -145,7 +120,7 @@ def add_networks(module: ModuleType) -> None:
             MODELS.add(module_entry(value, name))
 
 
-def _build_module(
+def build_module(
     source: Source,
     input_shape: tuple[int, ...],
     outputs: int,
@@ -155,9 +130,9 @@ def _build_module(
     adapters: str = "",
     causal: bool = False,
 ) -> nnx.Module | Functions:
-    if source.library == "torch":
-        kind = CausalTorchModule if causal else TorchModule
-        return kind(convert_torch_module(source, input_shape, outputs, tokens, adapters, causal), rngs)
+    """Construct the model of a source, with the arguments of `ModelEntry.build`."""
+    if source.library in LIBRARIES:
+        return LIBRARIES[source.library].build(source, input_shape, outputs, tokens, adapters, causal, rngs)
     if adapters:
         raise InputError(f"adapters are for PyTorch models, but {source.name!r} is a Flax model")
     if source.library != "nnx":
@@ -178,7 +153,7 @@ def _wrap_source(source: Source, input_shape: tuple[int, ...], outputs: int) -> 
 
 def is_converted(entry: ModelEntry) -> bool:
     """Return whether an entry stands for a PyTorch model."""
-    return isinstance(entry, NetworkEntry) and entry.source.library == "torch"
+    return isinstance(entry, NetworkEntry) and entry.source.library in LIBRARIES
 
 
 def is_users_jax_model(entry: ModelEntry) -> bool:

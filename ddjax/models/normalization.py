@@ -1,5 +1,6 @@
 """Batch normalization that gives the examples of a minibatch the same weights as they have in the loss."""
 
+import functools
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -97,13 +98,13 @@ def batch_norm(
     elif weight is None:
         count = math.prod(x.shape[number] for number in axes)
         center = x.mean(axes, keepdims=True)
-        batch_variance = jnp.square(x - center).mean(axes)
+        batch_variance = _square_magnitude(x - center).mean(axes)
     else:
         channel = [1 if number == axis % x.ndim else size for number, size in enumerate(x.shape)]
         count = jnp.broadcast_to(weight, jnp.broadcast_shapes(weight.shape, tuple(channel))).sum(axes)
         total = jnp.where(count > 0, count, 1)
         center = (x * weight).sum(axes, keepdims=True) / jnp.expand_dims(total, axes)
-        batch_variance = (jnp.square(x - center) * weight).sum(axes) / total
+        batch_variance = (_square_magnitude(x - center) * weight).sum(axes) / total
     center = center.reshape(-1)
     unbiased = jnp.where(count > correction, batch_variance * count / jnp.maximum(count - correction, 1), variance)
     return (
@@ -111,6 +112,10 @@ def batch_norm(
         (1 - momentum) * mean + momentum * jnp.where(count > 0, center, mean),
         (1 - momentum) * variance + momentum * unbiased,
     )
+
+
+def _square_magnitude(x: jax.Array) -> jax.Array:
+    return jnp.square(x.real) + jnp.square(x.imag) if jnp.iscomplexobj(x) else jnp.square(x)
 
 
 def normalize_channels(
@@ -129,7 +134,7 @@ def normalize_channels(
     """
     shape = [1] * x.ndim
     shape[axis] = -1
-    factor = lax.rsqrt(jnp.maximum(variance, 0) + epsilon)
+    factor = lax.rsqrt(jnp.maximum(jnp.real(variance), 0) + epsilon)
     factor = (factor if scale is None else factor * scale).reshape(shape)
     if shape[-1] == -1 and kernels.kernels_accept(x):
         return kernels.shift_and_scale(x, mean, factor, 0.0 if bias is None else bias)
@@ -145,13 +150,13 @@ def weight_of_values(x: jax.Array, where: jax.Array | None) -> jax.Array | None:
     weight, readers = _WEIGHTS.get((None, []))
     readers.append(None)
     if weight is None:
-        return None if where is None else where.astype(x.dtype)
+        return None if where is None else where.astype(x.real.dtype)
     if len(weight) != len(x):
         raise InputError(
             f"BatchNorm is given {len(x)} rows for {len(weight)} examples, and cannot tell which rows are padding; set "
             "batch_size, and local_steps instead of local_epochs"
         )
-    weight = weight.astype(x.dtype).reshape(-1, *[1] * (x.ndim - 1))
+    weight = weight.astype(x.real.dtype).reshape(-1, *[1] * (x.ndim - 1))
     return weight if where is None else weight * where
 
 
@@ -170,6 +175,14 @@ class BatchNorm(nnx.BatchNorm):
         if statistics:
             self.mean[...], self.var[...] = statistics
         return y
+
+
+@functools.cache
+def with_example_weights(kind: type[nnx.BatchNorm]) -> type[BatchNorm]:
+    """Return the class that replaces Flax's BatchNorm, or a subclass that keeps its `__call__`."""
+    if kind is nnx.BatchNorm:
+        return BatchNorm
+    return type(kind)(kind.__name__, (BatchNorm, kind), {"__module__": kind.__module__})  # type: ignore[misc]
 
 
 def intercept_batch_norm(call: Callable, arguments: Any, keywords: Any, context: Any) -> Any:
@@ -198,6 +211,11 @@ def _normalize_as_flax(
     layer: Any, x: jax.Array, variables: Any, frozen: bool | None, mask: jax.Array | None
 ) -> tuple[jax.Array, list[jax.Array]]:
     """Return the outputs of a BatchNorm layer of NNX or Linen, and its new mean and variance unless they are frozen."""
+    if jnp.iscomplexobj(x) and not jnp.iscomplexobj(variables[2]):
+        raise InputError(
+            "a BatchNorm layer gets complex values, but its running mean is real; in Linen, give it a complex "
+            "param_dtype and force_float32_reductions=False; in NNX, replace its mean by a complex nnx.BatchStat"
+        )
     x = x.astype(jnp.promote_types(x.dtype, variables[-1].dtype))
     statistics = list[jax.Array]()
     options: dict[str, Any] = {"axis": layer.axis, "epsilon": layer.epsilon}

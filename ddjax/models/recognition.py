@@ -3,12 +3,12 @@
 import contextlib
 import functools
 import inspect
-import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from flax import linen, nnx
 
+from ddjax.backend.torch_state import is_torch
 from ddjax.calls import read_signature
 
 # Names of the constructor arguments that ddjax fills in.
@@ -16,13 +16,6 @@ CLASSES = ("num_classes", "n_classes")
 WIDTHS = ("num_channels", "n_channels")  # the channels of the inputs in some models, and a width in others
 CHANNELS = ("in_channels", "in_chans", *WIDTHS)
 _FILLED = (*CLASSES, *CHANNELS, "rngs")
-
-
-def is_torch(source: Any) -> bool:
-    """Return whether `source` is a PyTorch module or a class of such modules; PyTorch need not be installed."""
-    torch = sys.modules.get("torch")
-    kind = source if isinstance(source, type) else type(source)
-    return torch is not None and issubclass(kind, torch.nn.Module)
 
 
 def is_pair(model: Any) -> bool:

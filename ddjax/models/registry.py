@@ -3,12 +3,13 @@
 import dataclasses
 import functools
 from collections.abc import Callable
+from typing import Any
 
 import jax
 from flax import nnx
 
 from ddjax.errors import InputError
-from ddjax.registry import Argument, Entry, Registry, integer_in_range
+from ddjax.registry import Entry, Registry
 
 Activation = Callable[[jax.Array], jax.Array]
 
@@ -34,6 +35,7 @@ class ModelEntry(Entry):
       activates: whether the model applies the `activation` that its constructor gets.
       bag_of_words: whether the model counts or averages tokens, so that long texts cost little and are not cut.
       adam_rate: if the model learns too slowly with SGD, the learning rate with which it gets Adam by default; else 0.
+      pretrained: for a model from a hub, the loaded model with its tokenizer and its `origin`; else `None`.
     """
 
     check: Callable[[tuple[int, ...]], object] = tuple
@@ -45,6 +47,7 @@ class ModelEntry(Entry):
     scales: bool = dataclasses.field(default=True, kw_only=True)
     bag_of_words: bool = dataclasses.field(default=False, kw_only=True)
     adam_rate: float = dataclasses.field(default=0.0, kw_only=True)
+    pretrained: Any = dataclasses.field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.arguments:
@@ -69,12 +72,3 @@ def _by_feature(function: Activation) -> Activation:
 
 for _function in (nnx.elu, nnx.gelu, nnx.relu, nnx.sigmoid, nnx.silu, nnx.softplus, nnx.tanh):
     ACTIVATIONS.add(Entry(_function.__name__, lambda function=_function: _by_feature(function)))
-
-
-def _make_lora(rank: int) -> Callable:
-    from ddjax.models.pytorch.adapters import with_lora
-
-    return functools.partial(with_lora, rank=rank)
-
-
-ADAPTERS.add(Entry("lora", _make_lora, (Argument("RANK", integer_in_range(1)),)))

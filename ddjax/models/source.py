@@ -9,12 +9,13 @@ import jax
 from flax import nnx
 
 from ddjax.backend.exclusive import run_exclusively
+from ddjax.backend.torch_state import torch_state
 from ddjax.errors import InputError
+from ddjax.models.converted import LIBRARIES
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.flax.examination import Behavior, make_example
 from ddjax.models.flax.functional import FunctionalModule, Functions, wrap_linen, wrap_pair
 from ddjax.models.flax.split import call_module, initialize_bridges
-from ddjax.models.pytorch.state import torch_state
 from ddjax.models.recognition import (
     CHANNELS,
     CLASSES,
@@ -22,7 +23,6 @@ from ddjax.models.recognition import (
     find_library,
     is_model,
     is_pair,
-    is_torch,
     required_arguments,
     signature_parameters,
     without_arguments,
@@ -65,20 +65,23 @@ def candidate_layouts(input_shape: tuple[int, ...], tokens: bool = False) -> lis
 class Source:
     """Source of a user-defined model: either its constructor, or an already constructed model.
 
+    A caller that knows the model's `library` spares the call of the constructor that would reveal it.
+
     Attributes:
       ambiguous: whether several included files define a model with this name.
       behavior: what a JAX model did with the inputs for which it was last built; `None` before that.
+      tensor_counts: number of parameter tensors of a converted model, for the arguments of each construction so far.
     """
 
-    def __init__(self, source: Any, name: str):
+    def __init__(self, source: Any, name: str, library: str = ""):
         source = without_methods(source)
         self.source, self.name, self.ambiguous = source, name, False
         self.constructs = not is_model(source)
         self.behavior: Behavior | None = None
         self.parameters = signature_parameters(source) if self.constructs else {}
         self._layouts: dict[tuple[int, ...], _Layout] = {}  # for each shape of inputs, as its conversion has found
-        self._tensor_counts: dict[str, int] = {}  # for the arguments of each construction so far
-        self._library = find_library(without_arguments(source))
+        self.tensor_counts: dict[str, int] = {}
+        self._library = library or find_library(without_arguments(source))
         if not self._library and "rngs" in self.parameters:
             self._library = "nnx"
 
@@ -120,7 +123,7 @@ class Source:
         if self.ambiguous:
             raise InputError(f"several included files define {self.name!r}; rename it in one of them")
         if not self.constructs:
-            return _without_wrappers(self.source)
+            return self._accept(self.source, "")
         classes = dict.fromkeys(CLASSES, outputs) if outputs else {}  # without class labels, their number is unknown
         unknown = [name for name in (*CHANNELS, *CLASSES) if self._requires(name) and name not in {*channels, *classes}]
         function = without_arguments(self.source)
@@ -147,21 +150,16 @@ class Source:
         if not is_model(model):
             raise InputError(f"model {self.name!r} returns {type(model).__name__}, not a module; {_OTHER_LIBRARIES}")
         self._library = find_library(model)
-        if is_torch(model):
-            count = len([*model.parameters()])
-            if count != self._tensor_counts.setdefault(call, count):
-                raise InputError(
-                    f"{self.name}({call}) has {self._tensor_counts[call]} parameter tensors at first, and {count} "
-                    "when it is called again; look for a default such as hidden_dims=[] that a constructor changes, "
-                    "and pass a new list"
-                )
-        return _without_wrappers(model)
+        return self._accept(model, call)
+
+    def _accept(self, model: Any, call: str) -> Any:
+        return LIBRARIES[self._library].accept(self, model, call) if self._library in LIBRARIES else model
 
     def list_flags(self) -> list[str]:
         """List the flags that the constructor gets: those without defaults, and all of a function for Linen."""
         is_function = self._library == "linen" and not find_library(without_arguments(self.source))
         names = [name for name in self.parameters if name in FLAGS and (is_function or self._requires(name))]
-        return [] if self._library == "torch" else names
+        return [] if self._library in LIBRARIES else names
 
     def _requires(self, name: str) -> bool:
         return name in self.parameters and self.parameters[name].default is inspect.Parameter.empty
@@ -177,14 +175,6 @@ def _call_with_constants(construct: Callable[[], Any]) -> Any:
     except jax.errors.JAXTypeError:
         with jax.ensure_compile_time_eval():
             return construct()
-
-
-def _without_wrappers(model: Any) -> Any:
-    if not is_torch(model):
-        return model
-    from ddjax.models.pytorch.wrappers import bypass_wrappers
-
-    return bypass_wrappers(model)
 
 
 @functools.lru_cache(maxsize=64)
@@ -208,7 +198,7 @@ def _takes_inputs(
     source: Source, channels: Mapping[str, Any], input_shape: tuple[int, ...], layout: _Layout, outputs: int
 ) -> bool:
     try:
-        if source.library != "torch":
+        if source.library not in LIBRARIES:
             x = make_example((2, *input_shape), False)
 
             def call(x: jax.Array) -> Any:
@@ -217,11 +207,7 @@ def _takes_inputs(
 
             jax.eval_shape(call, x)
         else:
-            import torch
-
-            from ddjax.models.pytorch import export
-
-            export.call_module(source.call_constructor(channels, outputs), torch.ones(2, *layout.shape), source.name)
+            LIBRARIES[source.library].call(source, source.call_constructor(channels, outputs), layout.shape)
     except Exception:  # of any type, from the user's code
         return False
     return True

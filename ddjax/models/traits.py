@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from flax import nnx
 
+from ddjax.models.converted import LIBRARIES
 from ddjax.models.flax.split import make_abstract_module
-from ddjax.models.pytorch.state import torch_state
 from ddjax.models.source import Source
 
 
@@ -30,45 +30,24 @@ class ModelTraits(NamedTuple):
 
 def find_traits(source: Source) -> ModelTraits:
     """Read the traits from the model's layers; Linen has layers only for inputs, and a pair of functions has none."""
-    traits = _inspect_source(source) if source.library in ("torch", "nnx") else ModelTraits()
+    traits = _inspect_source(source) if source.library in (*LIBRARIES, "nnx") else ModelTraits()
     if not (behavior := source.behavior) or traits != ModelTraits():
         return traits
-    return ModelTraits(bool(behavior.kernels), behavior.embedding_rows, False, _slide_along_one_axis(behavior.kernels))
+    return ModelTraits(bool(behavior.kernels), behavior.embedding_rows, False, slide_along_one_axis(behavior.kernels))
 
 
 @functools.lru_cache(maxsize=64)
 def _inspect_source(source: Source) -> ModelTraits:
-    channels = source.guess_channels()
-    if source.library == "nnx":
-        model = make_abstract_module(functools.partial(source.call_constructor, channels, 10))
-        layers = [layer for _, layer in nnx.iter_modules(model)]
-        rows = max((layer.num_embeddings for layer in layers if isinstance(layer, nnx.Embed)), default=0)
-        kernels = [layer.kernel_size for layer in layers if isinstance(layer, nnx.Conv)]
-        return ModelTraits(bool(kernels), rows, reads_signals=_slide_along_one_axis(kernels))
-    with torch_state():
-        # A second call reveals a constructor whose later models differ from its first.
-        first, model = (source.call_constructor(channels, 10) for _ in range(2))
-        from ddjax.models.pytorch.wrappers import has_trained_weights
-
-        rows = max(getattr(layer, "num_embeddings", 0) for layer in model.modules())
-        sliding = [layer for layer in model.modules() if hasattr(layer, "kernel_size")]
-        kernels = [
-            _read_kernel_shape(layer)
-            for layer in sliding
-            if type(layer).__module__.startswith("torch.") or hasattr(layer, "weight")
-        ]
-        return ModelTraits(bool(sliding), rows, has_trained_weights(first, model), _slide_along_one_axis(kernels))
+    if source.library in LIBRARIES:
+        return LIBRARIES[source.library].inspect(source)
+    model = make_abstract_module(functools.partial(source.call_constructor, source.guess_channels(), 10))
+    layers = [layer for _, layer in nnx.iter_modules(model)]
+    rows = max((layer.num_embeddings for layer in layers if isinstance(layer, nnx.Embed)), default=0)
+    kernels = [layer.kernel_size for layer in layers if isinstance(layer, nnx.Conv)]
+    return ModelTraits(bool(kernels), rows, reads_signals=slide_along_one_axis(kernels))
 
 
-def _read_kernel_shape(layer: Any) -> Any:
-    """Return the window of a PyTorch convolution or pooling; a pooling stores a square window as one number."""
-    if not isinstance(layer.kernel_size, int):
-        return layer.kernel_size
-    num_axes = 1 if type(layer).__name__.endswith("1d") else 2
-    return (layer.kernel_size,) * num_axes
-
-
-def _slide_along_one_axis(kernels: Sequence[Any]) -> bool:
+def slide_along_one_axis(kernels: Sequence[Any]) -> bool:
     """Return whether kernels of these sizes are all one-dimensional, or all extend along the same single axis."""
     sizes = [np.atleast_1d(kernel) for kernel in kernels]
     axes = {axis - len(size) for size in sizes for axis in np.flatnonzero(size > 1)}

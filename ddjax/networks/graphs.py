@@ -11,7 +11,6 @@ import networkx as nx
 
 from ddjax.backend.limits import check_links
 from ddjax.errors import InputError
-from ddjax.networks.graph_files import read_edge_list, read_graph
 from ddjax.networks.numbering import add_note
 
 MOST_DRAWS = 100  # of a random graph that must be connected
@@ -148,21 +147,6 @@ def random_geometric(n: int, seed: int, r: float) -> nx.Graph:
 def describe_draws(count: int) -> str:
     """Say how many draws a connected graph has taken; an empty text for the first."""
     return f"it took {count} draws to get a connected graph" if count > 1 else ""
-
-
-def edges(n: int, seed: int, path: str) -> nx.Graph:
-    """Read links from a file with one link `i j` per line; see `edge_files.parse_edges`."""
-    return read_edge_list(path, n, directed=False)
-
-
-def directed_edges(n: int, seed: int, path: str) -> nx.Graph:
-    """Read directed links from a file; a line `i j` means that `i` sends to `j`."""
-    return read_edge_list(path, n, directed=True)
-
-
-def graph(n: int, seed: int, path: str) -> nx.Graph:
-    """Read a graph from a file in any format of `graph_files.read_graph`."""
-    return read_graph(path, n)
 
 
 def normalize_graph(graph: nx.Graph) -> nx.Graph:

@@ -5,9 +5,8 @@ from collections.abc import Sequence
 
 from ddjax.backend.memo import compute_once
 from ddjax.errors import InputError
-from ddjax.networks.matrix_files import read_matrices
-from ddjax.networks.registry import TOPOLOGIES, FileEntry, GivenEntry, TopologyEntry, parse_graph
-from ddjax.networks.topology import alternating, from_file
+from ddjax.networks.registry import TOPOLOGIES, FileEntry, GivenEntry, MatrixFileEntry, TopologyEntry, parse_graph
+from ddjax.networks.topology import alternating
 from ddjax.registry import Choice
 
 
@@ -31,8 +30,8 @@ def count_nodes(spec: str) -> int | None:
 
 
 def _count_in_files(choice: Choice[TopologyEntry]) -> int | None:
-    if choice.entry.build is from_file:
-        return read_matrices(*choice.arguments)[0].shape[0]
+    if isinstance(choice.entry, MatrixFileEntry):
+        return choice.entry.count_nodes(*choice.arguments)
     members = [choice]
     if choice.entry.build is alternating:
         members = [parse_graph(spec) for spec in choice.arguments[0].split("+")]

@@ -10,7 +10,7 @@ from typing import Any
 import networkx as nx
 
 from ddjax.errors import InputError
-from ddjax.text.ordering import sort_names
+from ddjax.text import sort_names
 
 
 def add_note(graph: nx.Graph, note: str) -> None:
@@ -113,3 +113,16 @@ def _relabel(graph: nx.Graph, order: Sequence[Any]) -> nx.Graph:
         add_note(numbered, f"{rule}, so that {names[0]} is device 0 and {names[-1]} is device {len(order) - 1}")
     add_note(numbered, graph.graph.get("note", ""))
     return numbered
+
+
+IGNORED_WEIGHTS = "the weights of the edges are not used; --mixing_weights determines the matrix"
+
+
+def copy_links(graph: nx.Graph) -> nx.Graph:
+    """Copy a graph without its attributes and parallel links; the copy's note says if weights are lost."""
+    links = nx.DiGraph() if graph.is_directed() else nx.Graph()
+    links.add_nodes_from(graph)
+    links.add_edges_from(graph.edges())
+    if any("weight" in attributes for *_, attributes in graph.edges(data=True)):
+        add_note(links, IGNORED_WEIGHTS)
+    return links

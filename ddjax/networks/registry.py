@@ -61,6 +61,13 @@ class FileEntry(TopologyEntry):
     may_be_partial: bool = False
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class MatrixFileEntry(TopologyEntry):
+    """Entry whose mixing matrices are in a file; `count_nodes(*arguments)` returns their number of rows."""
+
+    count_nodes: Callable[..., int]
+
+
 class GeneratorEntry(TopologyEntry):
     """Entry for a function of `graphs`, whose names of nodes mean nothing to the user."""
 

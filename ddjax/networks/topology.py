@@ -31,7 +31,6 @@ from ddjax.networks.faults import Faulty, all_symmetric
 from ddjax.networks.hops import hops_if_sparse
 from ddjax.networks.links import Links, from_matrices
 from ddjax.networks.matrices import Dense
-from ddjax.networks.matrix_files import read_matrices
 from ddjax.networks.network import MOST_PAIRED_DEVICES, Network
 from ddjax.networks.redrawn import ErdosRenyi, Relabeled, SparseErdosRenyi
 from ddjax.networks.registry import (
@@ -130,7 +129,6 @@ def largest_consensus_step_size(network: Network, matrices: Sequence[scipy.spars
 
 
 PRODUCTS = ("dense", "gather", "shift")  # see `ExecutionPlan.choose_mixing_strategy`
-_ONLY_LINKS = "use --topology=graph:FILE, which takes only the links from a matrix"
 _FEW_DEVICES = 64  # below this number, a dense matrix is fastest for any graph
 
 
@@ -415,16 +413,6 @@ def alternating(request: Request, specs: str) -> Topology:
     return _topology_from_specs(specs.split("+"), request)
 
 
-def from_file(request: Request, path: str) -> Topology:
-    """Read mixing matrices from a file; see `matrix_files.read_matrices`."""
-    if request.weights:
-        raise InputError(f"the file holds the mixing weights; leave out {request.weights!r}, or {_ONLY_LINKS}")
-    matrices = read_matrices(path, request.devices)
-    for matrix in matrices:
-        check_stochastic(matrix, request.stochastic, _ONLY_LINKS)
-    return topology_from_matrices(matrices, request)._replace(weights="matrix")
-
-
 def _register_graph(name: str, *arguments: Argument, kind: type[TopologyEntry] = GeneratorEntry, **fields: Any) -> None:
     """Register the function `graphs.<name>` as the topology `name`, in an entry of this `kind`."""
 
@@ -470,10 +458,6 @@ _register_graph(
 )
 _register_graph("barabasi_albert", Argument("M", integer_in_range()), title="Barabási–Albert (m = {})")
 _register_graph("random_geometric", Argument("R", number_in_range(0, positive=True)), title="random geometric (r = {})")
-_register_graph("graph", Argument("FILE"), kind=FileEntry)
-_register_graph("edges", Argument("FILE"), kind=FileEntry, may_be_partial=True)
-_register_graph("directed_edges", Argument("FILE"), kind=FileEntry, may_be_partial=True)
-_register_topology("matrix", from_file, Argument("FILE"))
 _register_topology("one_peer_exponential", one_peer_exponential, title="one-peer exponential")
 _register_topology("base_k_plus_one", base_k_plus_one, Argument("K", integer_in_range(1)), title="Base-({} + 1)")
 _register_topology("random_matching", random_matching, title="random matching")

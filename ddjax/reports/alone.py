@@ -7,11 +7,11 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.figures.figure_style import AXES
-from ddjax.figures.network_figure import read_devices
-from ddjax.figures.panels import Line, Panel
 from ddjax.learning import TASKS
 from ddjax.reports.curves import Curves
+from ddjax.reports.figures.figure_style import AXES
+from ddjax.reports.figures.network_figure import read_devices
+from ddjax.reports.figures.panels import Line, Panel
 from ddjax.reports.read import ResultTable, read_example_counts
 from ddjax.reports.tracing import name_line
 from ddjax.simulation.summaries import is_percentage

@@ -12,15 +12,15 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.figures.figure_style import Figure
-from ddjax.figures.line_figure import draw_figure, draw_into, figure_bytes, parse_width
-from ddjax.figures.looks import Look
-from ddjax.figures.panels import Panel, check_spread
-from ddjax.figures.workers import draw_panels
 from ddjax.reports.alone import compare_with_local
 from ddjax.reports.comparison import Comparison, compare_runs, split_names
 from ddjax.reports.curves import find_curves, pick_target, summarize_seeds
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
+from ddjax.reports.figures.figure_style import Figure
+from ddjax.reports.figures.line_figure import draw_figure, draw_into, figure_bytes, parse_width
+from ddjax.reports.figures.looks import Look
+from ddjax.reports.figures.panels import Panel, check_spread
+from ddjax.reports.figures.workers import draw_panels
 from ddjax.reports.labels import setting_title
 from ddjax.reports.networks import draw_graphs
 from ddjax.reports.notes import describe_redrawn_data, describe_run_warnings, describe_shrinking_data
@@ -42,7 +42,7 @@ from ddjax.settings.titles import legend_title, value_title
 from ddjax.storage.files import find_newest, write_atomically
 from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.sweeps.tables import frame_to_csv
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 
 class Report:

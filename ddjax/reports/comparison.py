@@ -11,9 +11,9 @@ import pandas as pd
 
 from ddjax.errors import InputError
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.figures.panels import check_spread, measure_spread
 from ddjax.reports.curves import Curves, is_determined_by, list_differing, list_unequal_work, must_be_stated
 from ddjax.reports.datasets import has_several_datasets, list_dataset_targets
+from ddjax.reports.figures.panels import check_spread, measure_spread
 from ddjax.reports.labels import describe_labels, name_setting, setting_title, values_as_run
 from ddjax.reports.notes import describe_end, describe_hidden_causes, describe_samples
 from ddjax.reports.quantities import describe_column, find_column, find_sign, is_cost, title_column
@@ -38,8 +38,8 @@ from ddjax.settings.grids import LABEL
 from ddjax.settings.parameters import setting_fields
 from ddjax.settings.settings import Settings, select_fields
 from ddjax.settings.titles import label_names_algorithm
-from ddjax.sweeps.statistics import confidence_interval
-from ddjax.text.phrases import format_count, join_with_and
+from ddjax.text import format_count, join_with_and
+from ddjax.theory.rates import confidence_interval
 
 SPREADS = {
     "std": "mean ± standard deviation",

@@ -8,10 +8,10 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.figures.looks import Look, assign_looks, join_rule, separate_dashes
-from ddjax.figures.panels import measure_spread
 from ddjax.reports.curve_labels import LEADING, join_parts, keep_unique_labels, label_curves, mark_missing_conditions
 from ddjax.reports.datasets import list_dataset_settings
+from ddjax.reports.figures.looks import Look, assign_looks, join_rule, separate_dashes
+from ddjax.reports.figures.panels import measure_spread
 from ddjax.reports.labels import short_title
 from ddjax.reports.read import NUMBERS, VERSION, ResultTable
 from ddjax.reports.variables import has_blank_value

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from ddjax.learning import TASKS
-from ddjax.settings.measurements import MEASUREMENTS, Measure
+from ddjax.settings.measurements import Measure, list_reported
 from ddjax.simulation.summaries import ADDITIONAL_METRICS, AXES, name_worst
 
 
@@ -85,7 +85,7 @@ def report_measures(
         "staleness": Measure(
             "staleness_mean", "staleness", "mean staleness", "Mean staleness of the updates that were applied.", False
         ),
-        **{key: value for entry in MEASUREMENTS.entries() for key, value in entry.reported(metric, name).items()},
+        **list_reported(metric, name),
         "disagreement": Measure(
             "disagreement",
             "disagreement",

@@ -12,10 +12,13 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.figures.figure_style import Figure, cm, default_style, escape_mathtext, ticker
-from ddjax.figures.layouts import graph_layout
-from ddjax.figures.line_figure import Drawing, figure_bytes, fix_layout, svg_element
-from ddjax.figures.network_figure import (
+from ddjax.learning import TASKS
+from ddjax.networks import build_topology
+from ddjax.reports.curves import Curves
+from ddjax.reports.figures.figure_style import Figure, cm, default_style, escape_mathtext, ticker
+from ddjax.reports.figures.layouts import graph_layout
+from ddjax.reports.figures.line_figure import Drawing, figure_bytes, fix_layout, svg_element
+from ddjax.reports.figures.network_figure import (
     DRAWN_DEVICES,
     Links,
     assign_markers,
@@ -27,10 +30,7 @@ from ddjax.figures.network_figure import (
     legend_entries,
     read_devices,
 )
-from ddjax.figures.panels import Panel
-from ddjax.learning import TASKS
-from ddjax.networks import build_topology
-from ddjax.reports.curves import Curves
+from ddjax.reports.figures.panels import Panel
 from ddjax.reports.read import NUMBERS, ResultTable
 from ddjax.settings.titles import legend_title
 from ddjax.simulation.summaries import format_score, is_percentage, name_worst

@@ -19,7 +19,7 @@ from ddjax.settings.distillation_weight import describe_weight_rule
 from ddjax.settings.record import DEFAULTS
 from ddjax.settings.titles import legend_title
 from ddjax.simulation.summaries import AXES, find_direction
-from ddjax.text.phrases import format_count, join_with_and
+from ddjax.text import format_count, join_with_and
 
 _NOTABLE_SKEW = 0.05  # difference in the share of a device's largest class
 _MOST_DETAILED = 3  # of more differing settings, a caption has only the names

@@ -9,15 +9,15 @@ from typing import NamedTuple
 
 import pandas as pd
 
-from ddjax.figures.line_figure import Drawing, legend_swatch
-from ddjax.figures.looks import Look
-from ddjax.figures.panels import Panel
 from ddjax.reports.comparison import SPREADS, Comparison
 from ddjax.reports.curves import Curves
+from ddjax.reports.figures.line_figure import Drawing, legend_swatch
+from ddjax.reports.figures.looks import Look
+from ddjax.reports.figures.panels import Panel
 from ddjax.reports.panels import describe_seeds
 from ddjax.reports.read import ResultTable
 from ddjax.reports.tables import Table
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 _TEMPLATE = Path(__file__).with_name("report.html")
 _FORMATS = {"tex": "LaTeX", "md": "Markdown", "csv": "CSV"}

@@ -6,10 +6,10 @@ from typing import Any
 import numpy as np
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.figures.figure_style import colormaps, colors
-from ddjax.figures.panels import Line, Panel
 from ddjax.reports.columns import format_setting
 from ddjax.reports.curves import Curves
+from ddjax.reports.figures.figure_style import colormaps, colors
+from ddjax.reports.figures.panels import Line, Panel
 from ddjax.reports.read import ResultTable
 from ddjax.reports.variables import format_wanted
 from ddjax.settings.grids import LABEL

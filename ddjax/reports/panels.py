@@ -8,10 +8,10 @@ import numpy as np
 import pandas as pd
 
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.figures.network_figure import read_devices
-from ddjax.figures.panels import Panel, average_seeds, describe_spread
 from ddjax.learning import TASKS
 from ddjax.reports.curves import Curves
+from ddjax.reports.figures.network_figure import read_devices
+from ddjax.reports.figures.panels import Panel, average_seeds, describe_spread
 from ddjax.reports.labels import describe_tick
 from ddjax.reports.notes import describe_changes_along, describe_end, describe_samples
 from ddjax.reports.quantities import HOST_TIME, describe_column
@@ -21,7 +21,7 @@ from ddjax.reports.tracing import describe_setting_axis, name_line, trace_final_
 from ddjax.reports.variables import has_blank_value
 from ddjax.reports.work import describe_work_of_curves
 from ddjax.settings.fields import FLAG_NAMES
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 _ABOUT_DIFFERENCES = ("worst_device_", "average_model_", "disagreement_")
 _SHARES = 41  # number of points of a curve over devices

@@ -8,10 +8,10 @@ import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.figures.line_figure import PaperFigure, draw_figure, draw_into
-from ddjax.figures.panels import check_spread
 from ddjax.reports.curves import GAP, PROPERTIES, SKEW, Curves, arrange_curves
 from ddjax.reports.datasets import has_several_datasets
+from ddjax.reports.figures.line_figure import PaperFigure, draw_figure, draw_into
+from ddjax.reports.figures.panels import check_spread
 from ddjax.reports.labels import setting_title
 from ddjax.reports.notes import (
     describe_hidden_causes,

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from ddjax.errors import unknown_name_error
 from ddjax.experiments.construction.profiles import simulated_cost_labels
-from ddjax.figures.panels import TRAFFIC
+from ddjax.reports.figures.panels import TRAFFIC
 from ddjax.reports.read import ResultTable
 from ddjax.reports.variables import split_model_column
 from ddjax.simulation.summaries import ADDITIONAL_METRICS, find_direction, is_percentage

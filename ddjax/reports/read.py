@@ -10,7 +10,6 @@ import pandas as pd
 
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.registry import CONSENSUS
-from ddjax.changes.trace_changes import TRACES, match_traces
 from ddjax.errors import InputError
 from ddjax.reports.columns import find_settings, format_setting, format_settings, read_numbers
 from ddjax.reports.decided import AS_DECIDED, AUTO, name_common_values, set_decided_aside, show_decided
@@ -23,11 +22,11 @@ from ddjax.settings.grids import FORMULAS, LABEL, parse_formulas
 from ddjax.settings.measurements import Measure
 from ddjax.settings.titles import algorithm_title
 from ddjax.simulation.summaries import find_main_metrics, find_own_scores, metric_label
+from ddjax.storage.changes.trace_changes import TRACES, match_traces
 from ddjax.storage.configs import read_config
 from ddjax.storage.migration.results import find_unmarked_divergence
-from ddjax.studies.wording import Fit
-from ddjax.sweeps.statistics import total_traffic_bytes
-from ddjax.sweeps.tables import AUTOMATIC, FIXED
+from ddjax.sweeps.tables import AUTOMATIC, FIXED, total_traffic_bytes
+from ddjax.theory.wording import Fit
 
 # Name of a column like a flag's, which tells runs apart if files or Python objects of one name had different contents.
 VERSION = "input_version"

@@ -10,14 +10,14 @@ from typing import IO, Any, NamedTuple
 
 import pandas as pd
 
-from ddjax.changes.code_changes import list_recorded_digests
-from ddjax.changes.stored_code import list_present_code
-from ddjax.changes.trace_changes import TRACES
 from ddjax.errors import InputError
 from ddjax.experiments.file_names import PLAN, WARNINGS
 from ddjax.settings.equal_work import select_work
 from ddjax.settings.grids import FORMULAS, parse_formulas
 from ddjax.settings.record import is_automatic
+from ddjax.storage.changes.code_changes import list_recorded_digests
+from ddjax.storage.changes.stored_code import list_present_code
+from ddjax.storage.changes.trace_changes import TRACES
 from ddjax.storage.files import find_newest, unescape_formula
 from ddjax.storage.migration.corrections import Job, describe_errors, examine_runs
 from ddjax.storage.migration.names import rename_columns

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.figures.figure_style import check_mathtext, escape_mathtext
-from ddjax.figures.panels import Line, Markup, Panel
 from ddjax.reports.curves import Curves
+from ddjax.reports.figures.figure_style import check_mathtext, escape_mathtext
+from ddjax.reports.figures.panels import Line, Markup, Panel
 from ddjax.reports.labels import setting_title
 from ddjax.settings.fields import FLAG_NAMES
 from ddjax.settings.titles import legend_title

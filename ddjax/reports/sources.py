@@ -4,7 +4,7 @@ import hashlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pandas as pd
 
@@ -30,8 +30,10 @@ from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import BUILTIN_LISTED
 from ddjax.sweeps.stored_plan import StoredPlan, read_plan
 from ddjax.sweeps.tables import PROPERTY_COLUMNS, Results, read_tables, show_values_as_run
-from ddjax.text.phrases import format_count
-from ddjax.trained.run import TrainedRun
+from ddjax.text import format_count
+
+if TYPE_CHECKING:
+    from ddjax.runs.trained_run import TrainedRun
 
 
 class Source(NamedTuple):
@@ -61,12 +63,18 @@ def read_source(source: Any) -> Source:
     """
     if isinstance(source, str | os.PathLike):
         return _read_location(source)._replace(location=os.fspath(source))
-    if isinstance(source, TrainedRun):
-        return _read_run(source)
-    if not isinstance(source, pd.DataFrame):
+    if isinstance(source, pd.DataFrame):
+        return _read_frame(source)
+    if not isinstance(source, _import_run_class()):
         kind = type(source).__name__
         raise InputError(f"results are what ddjax.sweep or ddjax.train returned, or their folders; got a {kind}")
-    return _read_frame(source)
+    return _read_run(source)
+
+
+def _import_run_class() -> type[TrainedRun]:
+    from ddjax.runs.trained_run import TrainedRun  # with all that `predict` needs, which a sweep's table does not
+
+    return TrainedRun
 
 
 def leave_out_interrupted(sources: Sequence[Any]) -> tuple[Sequence[Any], list[str]]:
@@ -80,7 +88,8 @@ def leave_out_interrupted(sources: Sequence[Any]) -> tuple[Sequence[Any], list[s
 
 
 def _is_interrupted(source: Any) -> bool:
-    return isinstance(source, TrainedRun) and source.summary.get("interrupted", False)
+    is_run = not isinstance(source, pd.DataFrame) and isinstance(source, _import_run_class())
+    return is_run and source.summary.get("interrupted", False)
 
 
 def _read_location(location: str | os.PathLike) -> Source:
@@ -91,7 +100,7 @@ def _read_location(location: str | os.PathLike) -> Source:
         with explain_read_errors(path):
             return _read_frame(read_texts(path))._replace(path=path)
     folder = download_folder(location, r"[^/]*\.(csv|json)|failed/.*|cells/[^/]+/[^/]+")
-    return _read_run(TrainedRun(folder, say=lambda text: None)) if holds_run(folder) else _read_sweep(folder)
+    return _read_run(_import_run_class()(folder, say=lambda text: None)) if holds_run(folder) else _read_sweep(folder)
 
 
 def _read_sweep(folder: Path) -> Source:

@@ -9,9 +9,9 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.figures.figure_style import Figure
-from ddjax.figures.line_figure import draw_figure
-from ddjax.figures.panels import Line, Panel, average_seeds, describe_spread
+from ddjax.reports.figures.figure_style import Figure
+from ddjax.reports.figures.line_figure import draw_figure
+from ddjax.reports.figures.panels import Line, Panel, average_seeds, describe_spread
 from ddjax.reports.read import ResultTable
 from ddjax.reports.study_table import tabulate_study
 from ddjax.reports.tables import Table
@@ -22,9 +22,9 @@ from ddjax.studies.figures import choose_label_looks
 from ddjax.studies.fits import find_resolution, fit_power_law, list_final_values, suits_linear_axis
 from ddjax.studies.runs import CONDITIONS, RunTable
 from ddjax.studies.settings import COSTS, StudySettings
-from ddjax.studies.wording import find_fit
-from ddjax.sweeps.statistics import confidence_interval
-from ddjax.text.units import format_mean
+from ddjax.text import format_mean
+from ddjax.theory.rates import confidence_interval
+from ddjax.theory.wording import find_fit
 
 ERRORS = {
     "suboptimality": "suboptimality",

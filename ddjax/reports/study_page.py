@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 
 from ddjax.errors import InputError
-from ddjax.figures.line_figure import fix_layout
+from ddjax.reports.figures.line_figure import fix_layout
 from ddjax.reports.study import ERRORS, Study
 from ddjax.storage.files import write_atomically
 from ddjax.studies.curves import Curve
 from ddjax.studies.figures import draw_study_figures
 from ddjax.studies.settings import StudySettings
-from ddjax.studies.wording import AT_REST, QUANTITIES, format_slope
 from ddjax.sweeps.tables import frame_to_csv
+from ddjax.theory.wording import AT_REST, QUANTITIES, format_slope
 
 # The console shows these quantities.
 _SHOWN = "gradient_norm_sq_mean", "consensus_error", "disagreement", "distance_to_solution", "distance_to_optimum"

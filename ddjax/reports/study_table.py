@@ -13,7 +13,7 @@ from ddjax.reports.read import ResultTable, list_levels
 from ddjax.reports.record import explain_read_errors, format_as_texts, read_texts
 from ddjax.storage.files import find_newest
 from ddjax.studies.settings import COSTS
-from ddjax.studies.wording import QUANTITIES, find_fit
+from ddjax.theory.wording import QUANTITIES, find_fit
 
 _REMEDY = "; to write it, repeat the command of the study"
 _GRADIENT = "gradient_norm_sq"  # the name of `gradient_norm_sq_mean` in `Study.curves`

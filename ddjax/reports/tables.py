@@ -22,7 +22,7 @@ from ddjax.settings.fields import FLAG_NAMES, builtin_fields
 from ddjax.settings.grids import LABEL
 from ddjax.settings.settings import Settings
 from ddjax.settings.titles import legend_title
-from ddjax.text.units import format_mean
+from ddjax.text import format_mean
 
 _SPECIAL = {letter: f"\\{letter}" for letter in "_%&#${}"} | {
     "\\": r"\textbackslash{}",

@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 
 from ddjax.errors import InputError
-from ddjax.figures.panels import Line, Panel
 from ddjax.reports.curves import Curves, silent_curves
+from ddjax.reports.figures.panels import Line, Panel
 from ddjax.reports.labels import setting_title
 from ddjax.reports.quantities import Quantity, describe_column, find_column, find_sign, is_cost, title_column
 from ddjax.reports.read import NUMBERS, ResultTable

@@ -10,15 +10,15 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from ddjax.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
 from ddjax.reports.curves import PROPERTIES, Curves, summarize_by_round
+from ddjax.reports.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
 from ddjax.reports.labels import describe_absence, name_setting
 from ddjax.reports.notes import describe_axis_causes, describe_end, list_whole_runs, name_runs
 from ddjax.reports.quantities import Quantity
 from ddjax.reports.read import ResultTable
 from ddjax.settings.conditions import PRIVACY
 from ddjax.settings.titles import legend_title
-from ddjax.studies.wording import ABOUT_FITS
+from ddjax.theory.wording import ABOUT_FITS
 
 
 def trace_progress(

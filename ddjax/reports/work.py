@@ -9,7 +9,7 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.reports.curves import Curves
 from ddjax.reports.read import ResultTable
 from ddjax.settings.titles import legend_title
-from ddjax.text.phrases import join_with_and
+from ddjax.text import join_with_and
 
 _EQUAL = 1.1  # ratio up to which two amounts count as equal, since participation and coins are random
 _AMOUNTS = ["steps", "examples"]
@@ -27,7 +27,7 @@ def measure_work(results: ResultTable) -> pd.DataFrame:
         totals = last.reindex(columns=["gradient_evaluations", "examples"]).set_axis(_AMOUNTS, axis=1)
         return _share_totals(totals, devices, last["round"])
     counts = last.reindex(columns=["device_steps", "examples_per_step"])
-    pooled = [name for name, entry in ALGORITHMS.own.items() if "pooled" in entry.traits]
+    pooled = [entry.name for entry in ALGORITHMS.summarize(builtin=True) if "pooled" in entry.traits]
     steps = counts["device_steps"] * devices.where(runs["algorithm"].isin(pooled), 1)
     examples = counts["device_steps"] * counts["examples_per_step"]
     return _share_totals(pd.DataFrame({"steps": steps, "examples": examples}), devices, last["round"])

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.backend.waits import waiting_for
-from ddjax.figures.workers import start_workers
 from ddjax.reports.collection import Report
+from ddjax.reports.figures.workers import start_workers
 from ddjax.reports.read import read_results
 
 

@@ -25,14 +25,14 @@ from ddjax.settings.usage import CHOOSING, NAMING, OF_METHODS, describe_setting_
 
 
 def check_entries() -> None:
-    """Check the settings that the registered algorithms, mixers and other components refer to.
+    """Check the settings that the users' algorithms, mixers and other components refer to.
 
     Raises:
       InputError: a component names an unknown setting.
     """
     settings = setting_fields(Settings)
     for registry in NAMING:
-        for entry in registry.entries():
+        for entry in registry.additions():
             for name in (
                 *entry.names,
                 *(name for kind in ("refuses", "defaults", "fixed") for name in getattr(entry, kind, ())),
@@ -127,15 +127,11 @@ def _find_conflicts(settings: Record) -> Iterator[str]:
         rules = ", ".join(entry.usage for entry in MIXERS.entries() if entry.rule)
         yield f"--mixing={settings.mixing}: the server of {settings.algorithm} averages, or uses {rules}"
     yield from measurement_conflicts(settings)
-    effects = {
-        "homogenize_after": f"{settings.algorithm} would be the same as dsgd",
-        "parameters_every": "no parameters would be sent",
-    }
-    for name, effect in effects.items():
+    for name, effect in select_fields(lambda field: field.if_too_late).items():
         if name in settings.used and getattr(settings, name) > settings.rounds:
             yield (
-                f"{name} {getattr(settings, name)} lies beyond the last round, {settings.rounds}, so {effect}; "
-                "lower it or raise --rounds"
+                f"{name} {getattr(settings, name)} lies beyond the last round, {settings.rounds}, so "
+                f"{effect.format(settings.algorithm)}; lower it or raise --rounds"
             )
 
 
@@ -196,7 +192,7 @@ def _choice_ignoring(name: str, settings: Record) -> str:
         rule_only = (
             setting == "mixing" and settings.entry.sends and not settings.entry.mixes
         )  # a server does not mix over links
-        if setting in settings.used and not rule_only and any(name in choice.names for choice in registry.entries()):
+        if setting in settings.used and not rule_only and any(name in choice.names for choice in registry.summarize()):
             return f"--{setting}={getattr(settings, setting)}"
     return settings.algorithm
 

@@ -9,7 +9,7 @@ from ddjax.settings.record import DEFAULTS
 
 def has_builtin_round(entry: AlgorithmEntry) -> bool:
     """Return whether an entry is a built-in algorithm, or a user's copy of one."""
-    return any(entry.build is builtin.build for builtin in ALGORITHMS.own.values())
+    return any(entry.build is builtin.build for builtin in ALGORITHMS.own.loaded.values())
 
 
 def is_own_distillation(algorithm: str) -> bool:

@@ -17,7 +17,7 @@ from ddjax.errors import InputError
 from ddjax.models.modules import NetworkEntry, add_networks
 from ddjax.registry import Entry, NamedObject, record_registrations
 from ddjax.settings.parameters import ADDED_SETTINGS
-from ddjax.text.phrases import install_hint
+from ddjax.text import install_hint
 
 # Held while files are included, and until a run has looked up the names that they register.
 INCLUDING = threading.RLock()
@@ -115,7 +115,7 @@ def _include_file(text: str) -> _Included:
     for place, file in _included.items():
         if (place.name, file.digest) == (path.name, digest):  # it may be a copy, as in the folder of a run
             for registry, entry, *_ in file.components:
-                registry._entries[entry.name] = entry
+                registry._added[entry.name] = entry
             return file
     name = f"ddjax_include_{path.stem}_{_short_hash(bytes(path))}"
     spec = importlib.util.spec_from_file_location(name, path)
@@ -143,9 +143,8 @@ def _include_file(text: str) -> _Included:
 def _forget_file(path: Path) -> None:
     """Remove the components of an edited file, and the modules that it imported from its folder."""
     for registry, entry, *_ in _included.pop(path).components:
-        if registry._entries.get(entry.name) is entry:
-            del registry._entries[entry.name]
-            registry._entries.update({name: builtin for name, builtin in registry.own.items() if name == entry.name})
+        if registry._added.get(entry.name) is entry:
+            del registry._added[entry.name]
     files = {str(file) for file in _find_local_imports(path)}
     for name, module in [*sys.modules.items()]:
         if name != "__main__" and (file := getattr(module, "__dict__", {}).get("__file__")) in files:

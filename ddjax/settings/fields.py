@@ -10,8 +10,9 @@ import re
 import sys
 from typing import Any
 
+from ddjax import manifest
 from ddjax.errors import InputError, check_number
-from ddjax.registry import Registry, as_spec
+from ddjax.registry import Registry, as_spec, find_registry
 from ddjax.settings.formulas import mentions_devices
 
 # The names that other tools give to settings, for the hint of an error.
@@ -115,6 +116,9 @@ class Field:
       symbol: the symbol that labels show instead of the name, such as `α`.
       is_self_explanatory: whether labels show a value without the name of the setting, as with `ring`.
       idle_warning: why a `shared` setting has no effect on some runs. They then warn, and a grid accepts it, too.
+      if_too_late: for a number of rounds, what would happen if it exceeded `rounds`; `{}` stands for the algorithm.
+      selects: whether it selects an entry of its `registry` whose own settings the algorithm gets, too.
+      is_built: whether an algorithm gets the component that the value names, instead of the value.
     """
 
     name: str
@@ -153,6 +157,9 @@ class Field:
     symbol: str = ""
     is_self_explanatory: bool = False
     idle_warning: str = ""
+    if_too_late: str = ""
+    selects: bool = False
+    is_built: bool = False
 
     @property
     def flag(self) -> str:
@@ -239,6 +246,30 @@ def setting(default: Any, help: str, **about: Any) -> Any:
       **about: the other attributes of the setting's `Field`.
     """
     return dataclasses.field(default=default, metadata={"help": help, **about})
+
+
+# The sections of the help in which extensions have settings, too.
+mixing_setting = functools.partial(setting, section="Mixing and other algorithms", role=Role.PROGRAM)
+weight_setting = functools.partial(mixing_setting, role=Role.HYPERPARAMETER, minimum=0)
+distillation_setting = functools.partial(setting, section="Distillation", role=Role.PROGRAM)
+strength_setting = functools.partial(distillation_setting, role=Role.HYPERPARAMETER, minimum=0)
+timing_setting = functools.partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM)
+
+
+def add_extension_settings[T](settings: type[T]) -> type[T]:
+    """Give a class, before it becomes a dataclass, the settings of the manifest; each joins the end of its section.
+
+    An extension declares them in a dictionary `SETTINGS`, from names to results of `setting`.
+    """
+    annotations = {**settings.__annotations__}
+    for name, about in manifest.SETTINGS.items():
+        objects = {"role": Role[about["role"]], "registry": about.get("registry") and find_registry(about["registry"])}
+        setattr(settings, name, setting(**about | objects))
+        annotations[name] = type(about["default"])
+    sections = {name: getattr(settings, name).metadata.get("section") for name in annotations}
+    order = [*dict.fromkeys(sections.values())]
+    settings.__annotations__ = dict(sorted(annotations.items(), key=lambda item: order.index(sections[item[0]])))
+    return settings
 
 
 def builtin_fields(settings: Any) -> dict[str, Field]:

@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from ddjax.backend.limits import MOST_FLAG_BYTES, MOST_FLAG_FILES, check_count
+from ddjax.backend.text_files import read_text
 from ddjax.errors import InputError, unknown_name_error
 from ddjax.settings.fields import stored_name
 from ddjax.settings.grids import list_assignments, split_grid
 from ddjax.settings.presets import resolve_preset
-from ddjax.text.files import read_text
 
 PUBLISHED = Path(__file__).parents[1] / "cli" / "published"  # flag files of ddjax, which are found by name
 

@@ -81,11 +81,23 @@ class Measurement(Entry):
 MEASUREMENTS: Registry[Measurement] = Registry("metric")
 
 
+def list_reported(metric: str, label: str) -> dict[str, Measure]:
+    """Return the quantities that a report shows for all measurements; the arguments are those of `reported`."""
+    measures: dict[str, Measure] = {}
+    for entry in MEASUREMENTS.summarize():
+        if isinstance(entry, Measurement):
+            measures |= entry.reported(metric, label)
+            continue
+        for key, (*texts, logarithmic) in entry.reported.items():  # the manifest has them as templates
+            measures[key] = Measure._make((*(text.format(metric=metric, label=label) for text in texts), logarithmic))
+    return measures
+
+
 def enabled_measurements(settings: Any) -> Iterator[Choice[Measurement]]:
     """Yield the measurements that settings switch on."""
-    for entry in MEASUREMENTS.entries():
-        if getattr(settings, entry.name, False):
-            yield Choice(entry.name, entry, ())
+    for name in MEASUREMENTS:
+        if getattr(settings, name, False):
+            yield Choice(name, MEASUREMENTS[name], ())
     functions = find_metrics(settings, MEASUREMENTS)  # which every evaluation measures
     specs = [spec for spec in settings.metrics.split("+") if spec and str(spec) not in functions]
     if usual := [spec for spec in specs if spec in ADDITIONAL_METRICS and spec not in MEASUREMENTS]:

@@ -17,10 +17,11 @@ from flax import linen, nnx
 
 from ddjax.algorithms import ALGORITHMS, CONSENSUS, AlgorithmEntry
 from ddjax.algorithms.consensus.rule import find_rule
+from ddjax.backend.hashing.identity import Identity, Instance, identify
+from ddjax.backend.torch_state import is_torch, torch_state
 from ddjax.data import DATASETS
 from ddjax.data.readers.memory import wrap_dataset
 from ddjax.errors import InputError
-from ddjax.hashing.identity import Identity, Instance, identify
 from ddjax.learning import OPTIMIZERS
 from ddjax.learning.optimizers import CompleteOptimizer
 from ddjax.learning.own_loss import Metric
@@ -30,8 +31,7 @@ from ddjax.models import MODELS, by_name
 from ddjax.models.flax.conventions import FLAGS
 from ddjax.models.frozen import as_predicate
 from ddjax.models.modules import NetworkEntry, module_entry
-from ddjax.models.pytorch.state import torch_state
-from ddjax.models.recognition import find_library, is_pair, is_torch, name_model
+from ddjax.models.recognition import find_library, is_pair, name_model
 from ddjax.networks import TOPOLOGIES, Topology
 from ddjax.networks.registry import GivenEntry
 from ddjax.registry import BoundSpec, Entry, NamedObject, Registry, bound_objects, follow_reload
@@ -39,7 +39,7 @@ from ddjax.schedules import SCHEDULES, CompleteSchedule, Schedule
 from ddjax.settings.extensions import INCLUDING, is_included, pin_files
 from ddjax.settings.fields import builtin_fields
 from ddjax.settings.functions import FUNCTIONS, check_metric_name
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 from ddjax.types import Mixer
 
 WEIGHTS: Registry[Entry] = Registry("weights")  # for arrays that a call passes; nothing is registered
@@ -467,7 +467,7 @@ class ObjectNames:
     def _name_graph(self, graph: Any) -> str:
         import networkx as nx  # slow to import
 
-        from ddjax.networks.graph_files import copy_links
+        from ddjax.networks.numbering import copy_links
 
         if not isinstance(graph, nx.Graph):
             raise InputError(f"topology takes a name, a NetworkX graph or a Topology, got a {type(graph).__name__}")

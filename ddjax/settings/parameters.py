@@ -8,26 +8,29 @@ setting, such as `delta`, a `Record` holds it under the *key* `delta_`, and the 
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
+from ddjax import manifest
+from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.mixing import MIXERS
-from ddjax.registry import ConfiguredEntry, Registry, bound_objects
+from ddjax.registry import ConfiguredEntry, Registry, bound_objects, find_registry
 from ddjax.settings.fields import ADDED_SECTION, Field, Role, Sweep, builtin_fields
 
 # The settings of `add_setting`, which every entry of a user may take.
 ADDED_SETTINGS: dict[str, Field] = {}
 
+# The settings by which an extension's algorithm selects a component that has settings of its own.
+OF_EXTENSIONS = {name: find_registry(x["registry"]) for name, x in manifest.SETTINGS.items() if x.get("selects")}
 _SELECTING: dict[str, Registry] = {
     "algorithm": ALGORITHMS,
     "mixing": MIXERS,
     "parameter_mixing": MIXERS,
     "consensus": CONSENSUS,
-    "detector": DETECTORS,
+    **OF_EXTENSIONS,
 }
 _offered: ContextVar[tuple[ConfiguredEntry, ...]] = ContextVar("offered", default=())
 
@@ -55,10 +58,20 @@ def make_field(
 
 def list_entry_fields(entry: ConfiguredEntry, registry: Registry) -> dict[str, Field]:
     """Return name → `Field` for the parameters of an entry, and for the settings of `add_setting` that it takes."""
-    if entry is registry.own.get(entry.name):
-        return {name: make_field(name, "Mixing and other algorithms", *item) for name, item in entry.declared.items()}
+    if entry is registry.own.loaded.get(entry.name):
+        return _list_builtin_parameters(entry)
     added = {name: ADDED_SETTINGS[name] for name in entry.settings.values() if name in ADDED_SETTINGS}
     return added | {name: make_field(name, ADDED_SECTION, *item) for name, item in entry.declared.items()}
+
+
+def _list_builtin_parameters(entry: ConfiguredEntry) -> dict[str, Field]:
+    return {name: make_field(name, "Mixing and other algorithms", *item) for name, item in entry.declared.items()}
+
+
+@functools.cache
+def _list_shipped_parameters() -> tuple[Field, ...]:
+    entries = [entry for registry in dict.fromkeys(_SELECTING.values()) for entry in registry.summarize(builtin=True)]
+    return tuple(field for entry in entries for field in _list_builtin_parameters(entry).values())
 
 
 def make_key(name: str, settings: Any) -> str:
@@ -70,11 +83,16 @@ def make_key(name: str, settings: Any) -> str:
 
 def list_selected_entries(values: Mapping[str, Any]) -> Iterator[tuple[ConfiguredEntry, Registry]]:
     """Yield the entries that settings select; the resolution of the settings reports unknown names."""
+    of_algorithm: Collection[str] = ()
     for setting, registry in _SELECTING.items():
+        if setting in OF_EXTENSIONS and "algorithm" in values and setting not in of_algorithm:
+            continue
         if isinstance(spec := values.get(setting), str) and (name := spec.partition(":")[0]) in registry:
             with contextlib.suppress(InputError):  # unpickled settings, before their files are included
                 entry = registry[name]
-                values = {**values, **entry.fixed} if registry is ALGORITHMS else values
+                if registry is ALGORITHMS:
+                    values = {**values, **entry.fixed}
+                    of_algorithm = entry.names
                 yield entry, registry
 
 
@@ -130,10 +148,10 @@ def _find_entries(value: Any) -> list[ConfiguredEntry]:
 
 def list_parameter_fields(settings: type) -> dict[str, Field]:
     """Return name → `Field` for the flags of all parameters, merged with the fields of `settings` of the same names."""
-    entries = [(entry, registry) for registry in dict.fromkeys(_SELECTING.values()) for entry in registry.entries()]
+    entries = [(entry, registry) for registry in dict.fromkeys(_SELECTING.values()) for entry in registry.additions()]
     entries += [(entry, ALGORITHMS) for entry in _offered.get()]
     fields = [field for pair in entries if pair[0].parameters for field in list_entry_fields(*pair).values()]
-    return _merge_fields(settings, tuple(fields), tuple(ADDED_SETTINGS.values()))
+    return _merge_fields(settings, (*_list_shipped_parameters(), *fields), tuple(ADDED_SETTINGS.values()))
 
 
 @functools.lru_cache(maxsize=16)
@@ -176,13 +194,8 @@ def setting_fields(settings: Any) -> dict[str, Field]:
 
 def list_shipped_fields(settings: type) -> dict[str, Field]:
     """Return `builtin_fields`, followed by the parameters of ddjax's own entries if `settings` takes parameters."""
-    registries = _SELECTING.values() if hasattr(settings, "added") else ()
-    return builtin_fields(settings) | {
-        name: field
-        for registry in registries
-        for entry in registry.own.values()
-        for name, field in list_entry_fields(entry, registry).items()
-    }
+    parameters = _list_shipped_parameters() if hasattr(settings, "added") else ()
+    return builtin_fields(settings) | {field.name: field for field in parameters}
 
 
 def describe_undeclared_argument(name: str, algorithm: Any = None) -> str:

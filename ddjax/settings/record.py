@@ -12,7 +12,7 @@ from ddjax.settings.fields import FLAG_NAMES, builtin_fields
 from ddjax.settings.parameters import ADDED_SETTINGS, select_parameters, setting_fields
 from ddjax.settings.settings import Settings, select_fields
 from ddjax.settings.usage import find_usage
-from ddjax.text.phrases import join_with_and
+from ddjax.text import join_with_and
 
 _FIELDS = builtin_fields(Settings)
 DEFAULTS = {name: field.default for name, field in _FIELDS.items()}

@@ -6,11 +6,9 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
-from ddjax.algorithms.dynamic_averaging import BALANCING
-from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
+from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.backend.limits import MOST_HOST_DEVICES
-from ddjax.backend.pickles import load_code
+from ddjax.backend.pickles import load_code, pickle_with_functions
 from ddjax.data import DATASETS, PARTITIONS, SHIFTS
 from ddjax.learning import AUGMENTATIONS, DIVERGENCES, MIN_TEMPERATURE, OPTIMIZERS
 from ddjax.learning.views import VIEWS
@@ -19,30 +17,38 @@ from ddjax.models import ACTIVATIONS, ADAPTERS, MODELS
 from ddjax.networks import MIXING_WEIGHTS, TOPOLOGIES
 from ddjax.registry import bound_objects
 from ddjax.schedules import SCHEDULES
-from ddjax.settings.fields import FLAG_NAMES, Field, Role, Sweep, builtin_fields, setting
+from ddjax.settings.fields import (
+    FLAG_NAMES,
+    Field,
+    Role,
+    Sweep,
+    add_extension_settings,
+    builtin_fields,
+    distillation_setting,
+    mixing_setting,
+    setting,
+    strength_setting,
+    timing_setting,
+    weight_setting,
+)
 from ddjax.settings.keywords import Converted, convert_keywords, include_named_files
 from ddjax.settings.parameters import offer_parameters, setting_fields
-from ddjax.settings.pickling import pickle_with_functions
 from ddjax.simulation import SELECTIONS
-from ddjax.text.phrases import install_hint
+from ddjax.text import install_hint
 
 _run = partial(setting, section="Run", role=Role.PROGRAM)
 _data = partial(setting, section="Data", role=Role.PROGRAM)
 _network = partial(setting, section="Devices and network", role=Role.PROGRAM)
-_mixing = partial(setting, section="Mixing and other algorithms", role=Role.PROGRAM)
-_weight = partial(_mixing, role=Role.HYPERPARAMETER, minimum=0)
-_distillation = partial(setting, section="Distillation", role=Role.PROGRAM)
-_strength = partial(_distillation, role=Role.HYPERPARAMETER, minimum=0)
 _training = partial(setting, section="Local training", role=Role.PROGRAM)
 _penalty = partial(_training, role=Role.HYPERPARAMETER, minimum=0)
 _privacy = partial(setting, section="Privacy", role=Role.DATA)
-_timed = partial(setting, section="Asynchrony and deadlines", role=Role.PROGRAM)
 _output = partial(setting, section="Output", role=Role.OUTPUT)
 _execution = partial(setting, section="Execution", role=Role.EXECUTION)
 _tuning = partial(_execution, section="Execution tuning", sweep=Sweep.WHOLE)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, init=False, repr=False)
+@add_extension_settings
 class Settings:
     """A request for one experiment; each setting is a keyword of `ddjax.train` and a flag of `ddjax train`.
 
@@ -499,7 +505,7 @@ class Settings:
         displaces=("mixing", "consensus"),
     )
 
-    mixing: str = _mixing(
+    mixing: str = mixing_setting(
         "average",
         "Mixer (aggregation rule) for the values that devices send: soft decisions in distillation, otherwise "
         "parameters. With --parameters_every, the same rule mixes soft decisions and parameters.",
@@ -510,14 +516,14 @@ class Settings:
         displaces=("consensus",),
         takes_sparse=True,
     )
-    parameter_mixing: str = _mixing(
+    parameter_mixing: str = mixing_setting(
         "",
         "Mixer for the parameters that --parameters_every exchanges; default: the same as --mixing.",
         registry=MIXERS,
         needs_any=("parameters_every",),
         zero_means="auto",
     )
-    compressor: str = _mixing(
+    compressor: str = mixing_setting(
         "",
         "Compression of messages, by quantization or sparsification. K is the number of entries to keep or, if it is "
         "below 1, their fraction. Default: none, except that --mixing=choco uses top_k:0.01 for parameters, "
@@ -530,7 +536,7 @@ class Settings:
         displaces=("consensus",),
         takes_sparse=True,
     )
-    parameter_compressor: str = _mixing(
+    parameter_compressor: str = mixing_setting(
         "",
         "Compressor for the parameters that --parameters_every exchanges; default: the same as --compressor.",
         registry=COMPRESSORS,
@@ -538,7 +544,7 @@ class Settings:
         concerns_messages=True,
         needs_any=("parameters_every",),
     )
-    choco_step_size: float = _mixing(
+    choco_step_size: float = mixing_setting(
         0.0,
         "γ: step size of CHOCO-Gossip, at most 1; with --consensus=gradient, it should be of the order of "
         "--consensus_step_size. It is also the γ of beer and lead. 0 chooses it from the graph and from how much of a "
@@ -549,7 +555,7 @@ class Settings:
         zero_means="auto",
         destabilizes=True,
     )
-    choco_initial_step_size: float = _mixing(
+    choco_initial_step_size: float = mixing_setting(
         0.0,
         "γ₀: in round t, the step size of CHOCO-Gossip is at least γ₀ / (1 + t/50). With 0, it is always γ.",
         default_text="0.4 for CHOCO-SGD with low_rank, otherwise 0",
@@ -559,7 +565,7 @@ class Settings:
         is_omitted_at_zero=True,
         destabilizes=True,
     )
-    parameter_choco_step_size: float = _weight(
+    parameter_choco_step_size: float = weight_setting(
         0.0,
         "γ of CHOCO-Gossip for the parameters that --parameters_every exchanges. Default: --choco_step_size if you "
         "give it, and otherwise a step size that suits their compressor.",
@@ -567,7 +573,7 @@ class Settings:
         zero_means="auto",
         needs_any=("parameters_every",),
     )
-    coin_probability: float = _weight(
+    coin_probability: float = weight_setting(
         0.0,
         "p: probability of a communication in scaffnew, and of full gradients in marina and l_svrg. 0 means 0.1 in "
         "scaffnew, and b/m in l_svrg, for minibatches of b out of m examples. In marina, 0 means the participation "
@@ -575,14 +581,14 @@ class Settings:
         maximum=1,
         zero_means="auto",
     )
-    memory_step_size: float = _weight(
+    memory_step_size: float = weight_setting(
         0.0,
         "α: step size with which the memory of diana or lead follows the compressed messages. 0 means 0.5 in lead, and "
         "in diana 1/(1 + ω) for a compressor with the variance ω.",
         maximum=1,
         zero_means="auto",
     )
-    momentum: float = _mixing(
+    momentum: float = mixing_setting(
         0.9,
         "β: momentum coefficient, the fraction of its momentum that a device keeps in a round.",
         role=Role.HYPERPARAMETER,
@@ -590,22 +596,7 @@ class Settings:
         maximum=1,
         takes_sparse=True,
     )
-    message_fraction: float = _mixing(
-        1.0, "Fraction of the parameters in each message.", minimum=0, maximum=1, positive=True
-    )
-    schedule_by_age: bool = _mixing(
-        False,
-        "Whether the learning rate schedule follows the age of a model (how much it has been trained) instead of the "
-        "round.",
-    )
-    push_period: int = _mixing(
-        1,
-        "Rounds between two messages of a device in gossip learning; each device starts in a random round.",
-        unit="rounds",
-        minimum=0,
-        positive=True,
-    )
-    message_delay: int = _mixing(
+    message_delay: int = mixing_setting(
         0,
         "Longest delay of a message; each delay is drawn uniformly from 0 to this number.",
         unit="rounds",
@@ -615,29 +606,26 @@ class Settings:
         displaces=("consensus",),
         takes_sparse=True,
     )
-    proximal_weight: float = _weight(
+    proximal_weight: float = weight_setting(
         0.1,
         "μ: weight of the proximal term, which pulls devices toward the parameters that they received.",
         symbol="μ",
         destabilizes=True,
     )
-    head_steps: int = _mixing(
+    head_steps: int = mixing_setting(
         10,
         "Steps (or epochs) on the head of a model, its last layer, for each step (or epoch) on its body.",
         minimum=0,
         positive=True,
     )
-    head: str = _mixing(
+    head: str = mixing_setting(
         "",
         "Layers that stay on each device as its personal head, by their names in the model, joined by +, as in "
         "fc1+fc2. Default: the last matrix multiplication, and the parameters that follow it.",
         separator="+",
         zero_means="auto",
     )
-    server_step_size: float = _weight(
-        1.0, "η_g: global step size, by which the server scales the mean update of the devices.", destabilizes=True
-    )
-    client_selection: str = _mixing(
+    client_selection: str = mixing_setting(
         "uniform",
         "How the server selects devices under --participation: uniformly, in proportion to their numbers of examples, "
         "or by Power-of-Choice, which samples FACTOR times as many candidates as it needs and takes those with the "
@@ -647,13 +635,13 @@ class Settings:
         neutral="uniform",
         takes_sparse=True,
     )
-    server_optimizer: str = _mixing(
+    server_optimizer: str = mixing_setting(
         "",
         "Optimizer of the server (FedOpt), by its Optax name; it treats the negative mean update of the devices as a "
         "gradient. Default: none, so the server takes the average.",
         registry=OPTIMIZERS,
     )
-    server_learning_rate: float = _weight(
+    server_learning_rate: float = weight_setting(
         0.0,
         "Learning rate of the server; 0 means 1 for --server_optimizer=sgd, momentum or nesterov, 0.001 for feddf, 0.6 "
         "for the mixing rate of fedasync, and otherwise 0.01.",
@@ -661,7 +649,7 @@ class Settings:
         destabilizes=True,
         takes_sparse=True,
     )
-    server_epsilon: float = _weight(
+    server_epsilon: float = weight_setting(
         1e-3,
         "τ: constant in the denominator of an adaptive --server_optimizer.",
         positive=True,
@@ -669,40 +657,14 @@ class Settings:
         needs_any=("server_optimizer",),
         takes_sparse=True,
     )
-    server_epochs: int = _mixing(1, "Epochs for which the server trains in each round.", minimum=0, positive=True)
-    extra_loss_weight: float = _weight(
+    extra_loss_weight: float = weight_setting(
         1.0,
         "Weight of the algorithm's additional loss term, such as the contrastive loss of MOON or the prototype loss "
         "of FedProto.",
         destabilizes=True,
     )
-    contrastive_temperature: float = _weight(0.5, "τ: temperature of the contrastive loss.", positive=True)
-    mutual_weight: float = _weight(
-        0.5,
-        "w: weight of the KL divergence between a device's model and its proxy model; the private loss has the weight "
-        "1 - w.",
-        maximum=1,
-    )
-    sharing_rate: float = _weight(1.0, "ε: step size toward the neighbours' soft decisions.", destabilizes=True)
-    divergence_threshold: float = _mixing(
-        1.0,
-        "Δ: threshold of dynamic averaging. A device reports a violation if its squared distance from the last common "
-        "parameters exceeds Δ.",
-        role=Role.HYPERPARAMETER,
-        minimum=0,
-        maximum=math.inf,
-    )
-    balancing: str = _mixing(
-        "one",
-        "How many devices the coordinator of dynamic averaging polls at a time after a violation.",
-        registry=BALANCING,
-    )
-    check_every: int = _mixing(
-        10, "Rounds between two checks of --divergence_threshold.", unit="rounds", minimum=0, positive=True
-    )
-    ridge: float = _weight(0.0, "ν: weight of the ridge (L2) penalty on the coefficients of each device.")
 
-    update_clipping_norm: float = _mixing(
+    update_clipping_norm: float = mixing_setting(
         0.0,
         "S: norm to which the server clips each device's update, against backdoors or for --client_epsilon; 0 means 1 "
         "with --client_epsilon, and otherwise no clipping.",
@@ -710,17 +672,13 @@ class Settings:
         absence="no clipping of updates",
     )
 
-    concurrency: int = _timed(
+    concurrency: int = timing_setting(
         0, "Number of devices that train at the same time; 0 means all.", minimum=0, zero_means="all"
     )
-    buffer_size: int = _timed(10, "K: number of updates that the server collects in a round.", minimum=0, positive=True)
-    staleness_weight: str = _timed(
-        "polynomial",
-        "Weight of an update that is τ rounds old: 1, (1 + τ)^-EXPONENT with the default 0.5, or 1 / (1 + SLOPE (τ - "
-        "TOLERATED)) beyond τ = TOLERATED, with the defaults 10 and 4.",
-        registry=STALENESS_WEIGHTS,
+    buffer_size: int = timing_setting(
+        10, "K: number of updates that the server collects in a round.", minimum=0, positive=True
     )
-    deadline: float = _timed(
+    deadline: float = timing_setting(
         0.0,
         "Simulated seconds after which a server ends a round, and ignores the devices that are late; 0 means none.",
         unit="seconds",
@@ -728,7 +686,7 @@ class Settings:
         maximum=math.inf,
         absence="no deadline",
     )
-    over_selection: float = _timed(
+    over_selection: float = timing_setting(
         0.0,
         "Additional devices that a server draws, as a fraction of those of --participation, as in 0.3. It ends the "
         "round as soon as the usual number has answered.",
@@ -736,33 +694,33 @@ class Settings:
         absence="no over-selection",
     )
 
-    consensus: str = _distillation(
+    consensus: str = distillation_setting(
         "gradient",
         "Consensus rule, by which devices turn their neighbours' soft decisions (soft labels) into distillation "
         "targets. Write your own with @ddjax.consensus_rule.",
         registry=CONSENSUS,
         is_self_explanatory=True,
     )
-    consensus_step_size: float = _strength(
+    consensus_step_size: float = strength_setting(
         0.0,
         "ζ: step size of the consensus; 0 means 0.5, or less if 0.5 could be unstable on the graph.",
         zero_means="auto",
         displaces=("consensus",),
         destabilizes=True,
     )
-    consensus_step_size_schedule: str = _distillation(
+    consensus_step_size_schedule: str = distillation_setting(
         "constant",
         "Schedule of the consensus step size ζ. The time constant TAU, in rounds, defaults to 300.",
         registry=SCHEDULES,
         displaces=("consensus",),
     )
-    uniform_start: bool = _distillation(
+    uniform_start: bool = distillation_setting(
         False,
         "Whether a device's estimate of the mean soft decision starts uniform over the classes, instead of at its own "
         "first soft decision.",
         takes_sparse=True,
     )
-    distillation_weight: float = _strength(
+    distillation_weight: float = strength_setting(
         10.0,
         "ρ: weight of the distillation loss relative to the private loss (the loss on a device's own data). A "
         "weight that you give is constant, unless you also give --polyak_limit.",
@@ -770,14 +728,14 @@ class Settings:
         shared=True,
         destabilizes=True,
     )
-    polyak_limit: float = _strength(
+    polyak_limit: float = strength_setting(
         0.0,
         "c: limit on the distillation weight in each step, as a multiple of Polyak's step size; 0 means the paper's "
         "constant weight. The limit needs SGD, with or without momentum, and a model without BatchNorm.",
         default_text="1, or 0.5 in regression; 0 if you give --distillation_weight",
         is_omitted_at_zero=True,
     )
-    distillation_warmup: int = _strength(
+    distillation_warmup: int = strength_setting(
         0,
         "Rounds in which ρ rises linearly from a tenth of its value to its value.",
         default_text="1000 for models with hidden layers and more than ten classes, unless you give "
@@ -785,19 +743,19 @@ class Settings:
         unit="rounds",
         is_omitted_at_zero=True,
     )
-    position_mask: str = _distillation(
+    position_mask: str = distillation_setting(
         "",
         "Name of the input, such as attention_mask, that is 0 at the positions which distillation leaves out. It needs "
         "--loss and a dictionary of inputs.",
     )
-    divergence: str = _distillation(
+    divergence: str = distillation_setting(
         "squared_euclidean",
         "Distillation loss: the divergence between a device's soft decisions and their targets; regression allows "
         "only squared_euclidean. In dual_distillation, squared_euclidean compares logits.",
         registry=DIVERGENCES,
         needs_classes=True,
     )
-    temperature: float = _distillation(
+    temperature: float = distillation_setting(
         1.0,
         "Softmax temperature of the soft decisions in the distillation loss (classification only); "
         "augmented_distillation teaches at twice this value. Evaluation and predict always use 1.",
@@ -809,14 +767,15 @@ class Settings:
         needs_classes=True,
         takes_sparse=True,
     )
-    parameters_every: int = _distillation(
+    parameters_every: int = distillation_setting(
         0,
         "Rounds between two exchanges of parameters among neighbours with the same model; 0 means that devices "
         "send only soft decisions.",
+        if_too_late="no parameters would be sent",
         unit="rounds",
         minimum=0,
     )
-    proxy: str = _distillation(
+    proxy: str = distillation_setting(
         "",
         "Small proxy model that each device trains beside its own model, and uses for all communication. Default: "
         "none; fml uses the first of --models.",
@@ -824,85 +783,40 @@ class Settings:
         alters="models",
         blank_is_value=True,
     )
-    server_model: str = _distillation(
+    server_model: str = distillation_setting(
         "",
         "Model at the server of a protocol that has one. Default: the model that the protocol names.",
         registry=MODELS,
     )
-    second_model: str = _distillation(
+    second_model: str = distillation_setting(
         "",
         "Second model on each device of a protocol that has one. Default: the model that the protocol names.",
         registry=MODELS,
     )
-    ablate: str = _distillation(
-        "",
-        "Components of dual distillation to leave out in an ablation, joined by +: duals, whitening, mixup, "
-        "polyak_step, common_start.",
-        separator="+",
-    )
-    views: str = _distillation(
+    views: str = distillation_setting(
         "",
         "Random views of the reference examples on which devices teach each other. Default: images (shifts, flips and "
         "CutMix) if all models are CNNs on images, plain for tokens, and otherwise mixtures of two examples.",
         registry=VIEWS,
         zero_means="auto",
     )
-    fit_iterations: int = _distillation(
-        20,
-        "Iterations of LSQR (conjugate gradients) with which a student fits the mean message of a round.",
-        minimum=0,
-        positive=True,
-    )
-    distillation_epochs: int = _distillation(
+    distillation_epochs: int = distillation_setting(
         1, "Epochs of distillation on the reference examples of each round.", minimum=0, positive=True
     )
-    pretraining_steps: int = _distillation(
+    pretraining_steps: int = distillation_setting(
         0,
         "Supervised pretraining steps on the labelled reference set, before the first round. The reference set must "
         "be drawn from the training data; only these steps see its labels.",
         unit="steps",
         minimum=0,
     )
-    warmup_steps: int = _distillation(
+    warmup_steps: int = distillation_setting(
         0,
         "Steps on each device's own examples, after the pretraining and before the first exchange.",
         unit="steps",
         minimum=0,
     )
-    sharpening_temperature: float = _distillation(
-        0.1,
-        "Softmax temperature with which the server sharpens the mean soft decision.",
-        role=Role.HYPERPARAMETER,
-        minimum=MIN_TEMPERATURE,
-    )
-    knowledge_step_size: float = _strength(
-        0.1,
-        "Step size of KT-pFL's knowledge coefficients, which say how much each device learns from each other.",
-        destabilizes=True,
-    )
-    knowledge_penalty: float = _strength(0.5, "Weight of the penalty that keeps the knowledge coefficients near 1 / N.")
-    homogenize_after: int = _distillation(
-        500,
-        "Rounds of D-SGD after which the devices of IDKD label the reference set.",
-        unit="rounds",
-        minimum=0,
-        positive=True,
-    )
-    detector: str = _distillation(
-        "msp",
-        "Out-of-distribution detector by which a device picks the reference examples that it labels: maximum softmax "
-        "probability (msp, msp_roc) or energy (energy_roc). The threshold is --confidence_threshold for msp; "
-        "otherwise, it is the value that best separates the device's own examples from the reference examples.",
-        registry=DETECTORS,
-    )
-    confidence_threshold: float = _distillation(
-        0.98,
-        "A device labels a reference example if its maximum softmax probability exceeds this threshold.",
-        role=Role.HYPERPARAMETER,
-        minimum=0,
-        maximum=1,
-    )
-    reference_batch_size: int = _distillation(
+    reference_batch_size: int = distillation_setting(
         64,
         "b: number of reference examples on which devices exchange predictions in each round; 0 means the whole "
         "reference set.",
@@ -912,7 +826,7 @@ class Settings:
         zero_means="all",
         takes_sparse=True,
     )
-    draws_per_example: int = _distillation(
+    draws_per_example: int = distillation_setting(
         0,
         "D: round t draws its b reference examples from the first b t / D of the reference set, so that each example "
         "is drawn about D times early in the run. With 0, every round draws from the whole set, as in the paper.",
@@ -920,7 +834,7 @@ class Settings:
         minimum=0,
         takes_sparse=True,
     )
-    send_whole_reference: bool = _distillation(
+    send_whole_reference: bool = distillation_setting(
         False,
         "Whether devices receive the whole reference set before the first round, instead of each example when the "
         "window of --draws_per_example reaches it. This changes only traffic, simulated time and energy.",

@@ -38,7 +38,9 @@ def algorithm_title(spec: str) -> str:
     """Return an algorithm's name as written in papers, such as `FedAvg`; a user's algorithm may set its own title."""
     name, _, arguments = spec.partition(":")
     title = ALGORITHMS[name].title if name in ALGORITHMS else ""
-    if not title or title in {entry.title for entry in ALGORITHMS.own.values()}:  # a user's copy keeps its own name
+    if not title or title in {
+        entry.title for entry in ALGORITHMS.summarize(builtin=True)
+    }:  # a user's copy keeps its own name
         title = ALGORITHMS.own[name].title if name in ALGORITHMS.own else ""
     title = title or name
     return f"{title} ({arguments})" if arguments else title

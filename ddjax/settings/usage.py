@@ -4,7 +4,7 @@ import functools
 import math
 from typing import Any
 
-from ddjax.algorithms import ALGORITHMS, CONSENSUS, DETECTORS
+from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.algorithms.registry import TRAINING, AlgorithmEntry
 from ddjax.data import DATASETS, PARTITIONS, find_dataset
 from ddjax.data.labels import NEXT_TOKEN
@@ -12,19 +12,20 @@ from ddjax.learning.optimizer_kinds import is_sgd
 from ddjax.learning.optimizers import has_own_learning_rate, takes_epsilon
 from ddjax.mixing import MIXERS
 from ddjax.models import MODELS
-from ddjax.models.hub import is_pretrained
+from ddjax.models.origins import is_pretrained
 from ddjax.registry import ConfiguredEntry, Registry, partition_spec
 from ddjax.schedules import is_complete_schedule
 from ddjax.settings.fields import ADDED_SECTION, Field, builtin_fields
 from ddjax.settings.parameters import (
     ADDED_SETTINGS,
+    OF_EXTENSIONS,
     bind_keys,
     list_arguments,
 )
 from ddjax.settings.settings import Settings, select_fields
 
 # Settings that choose an entry of a registry, which may use settings of its own, in the order of the checks.
-_OF_ALGORITHMS: dict[str, Registry] = {"consensus": CONSENSUS, "detector": DETECTORS}
+_OF_ALGORITHMS: dict[str, Registry] = {"consensus": CONSENSUS, **OF_EXTENSIONS}
 CHOOSING: dict[str, Registry] = {"mixing": MIXERS, **_OF_ALGORITHMS, "partition": PARTITIONS}
 
 _DEPENDENT = select_fields(lambda field: field.needs_any)
@@ -39,7 +40,7 @@ NAMING: tuple[Registry, ...] = (ALGORITHMS, DATASETS, *CHOOSING.values())
 @functools.cache
 def _builtin_entry_settings() -> frozenset[str]:
     """Return the settings that built-in registry entries refer to, ignoring entries that users register."""
-    names = (name for registry in NAMING for entry in registry.own.values() for name in entry.names)
+    names = (name for registry in NAMING for entry in registry.summarize(builtin=True) for name in entry.names)
     return frozenset({*names, *_OF_PROTOCOLS, "parameter_choco_step_size"})  # no built-in entry names these
 
 
@@ -52,7 +53,7 @@ def select_entry(spec: str, registry: Registry) -> Any:
 def entry_parameters(entry: AlgorithmEntry, settings: Settings) -> dict[str, str]:
     """Return argument name → setting name, for the arguments of an algorithm's factory that come from settings.
 
-    This includes the arguments of the selected consensus rule and detector.
+    This includes the arguments of the components that these settings select, such as the consensus rule.
     """
     names = list_arguments(entry)
     for setting, registry in _OF_ALGORITHMS.items():
@@ -158,8 +159,8 @@ def _applies_activation(model: str) -> bool:
 
 def learns_from_reference(entry: AlgorithmEntry) -> bool:
     """Return whether an algorithm uses the reference set for more than measuring disagreement."""
-    names = {"reference_batch_size", "distillation_weight", "detector"}
-    return bool(entry.traits & {"labels", "reference_labels"} or names & {*entry.names})
+    names = {"reference_batch_size", "distillation_weight"}
+    return bool(entry.traits & {"labels", "soft_labels", "reference_labels"} or names & {*entry.names})
 
 
 def _may_send_reference(entry: AlgorithmEntry) -> bool:
@@ -169,7 +170,7 @@ def _may_send_reference(entry: AlgorithmEntry) -> bool:
 
 def _may_soften_decisions(entry: AlgorithmEntry) -> bool:
     """Return whether the temperature can change training; every learner has one, so a user's algorithm may use it."""
-    predicts = not {"distillation_weight", "consensus", "detector"}.isdisjoint(entry.names)
+    predicts = "soft_labels" in entry.traits or not {"distillation_weight", "consensus"}.isdisjoint(entry.names)
     return predicts or "temperature" in entry.settings.values() or not _is_transparent(entry)
 
 
@@ -194,10 +195,10 @@ def describe_setting_users(name: str) -> str:
     """Return the algorithms and flag values that use the setting `name`, as text for help and error messages."""
     if name in _DEPENDENT:
         return " and ".join(f"--{user}" for user in _DEPENDENT[name])
-    names = [entry.name for entry in ALGORITHMS.entries() if name in entry.names and name not in entry.fixed]
+    names = [entry.name for entry in ALGORITHMS.summarize() if name in entry.names and name not in entry.fixed]
     for setting, registry in CHOOSING.items():
-        names += [f"--{setting}={entry.name}" for entry in registry.entries() if name in entry.names]
-    names += [f"--dataset={entry.usage}" for entry in DATASETS.entries() if name in entry.names]
+        names += [f"--{setting}={entry.name}" for entry in registry.summarize() if name in entry.names]
+    names += [f"--dataset={entry.usage}" for entry in DATASETS.summarize() if name in entry.names]
     if name in ADDED_SETTINGS.keys() - builtin_fields(Settings).keys() and not names:
         return "no algorithm or mixer, because no entry has it among its `settings`"
     return ", ".join(names) + OF_METHODS.get(name, "")

@@ -15,7 +15,14 @@ import numpy as np
 
 from ddjax.errors import DivergedError
 from ddjax.simulation.batch import Batch, stack_totals
-from ddjax.simulation.runner import Evaluation, Interval, Progress, adapt_pace, summarize_interval, summarize_start
+from ddjax.simulation.runner import (
+    Evaluation,
+    Interval,
+    Pauses,
+    Progress,
+    summarize_interval,
+    summarize_start,
+)
 from ddjax.simulation.simulation import Simulation, complete_measures
 from ddjax.simulation.totals import Snapshot, Totals, make_zero_totals
 from ddjax.types import Traffic
@@ -174,20 +181,16 @@ def iterate_batch(
     yield from errors
     yield from map(runner.report, [*runner.latest])
     progress(Progress(runner.round, runner.seconds, compiling))
-    pace = block = simulations[0].plan.block
-    while runner.round < rounds:
+    pauses = Pauses(runner.round, runner.round, rounds, eval_every, simulations[0].plan.block)
+    for until in pauses:
         runner.latest = {run: latest for run, latest in runner.latest.items() if not has_ended(run)}
         if not runner.latest or interrupted():
             yield from map(runner.report, [*runner.latest])
             return
-        done = runner.round
-        stop = min((done // eval_every + 1) * eval_every, rounds)
-        start = time.perf_counter()
-        errors = runner.advance(min(done + pace, stop))
-        elapsed = time.perf_counter() - start
-        runner.seconds += elapsed
-        pace = adapt_pace(runner.round - done, elapsed, block)
+        with pauses.training(until):
+            errors = runner.advance(until)
+        runner.seconds += pauses.seconds
         progress(Progress(runner.round, runner.seconds, compiling))
         yield from errors
-        if runner.round == stop:
+        if pauses.is_evaluation_due:
             yield from runner.evaluate()

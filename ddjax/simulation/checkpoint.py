@@ -297,6 +297,7 @@ def rebuild_checkpoint(
     arrays = arrays_by_path(template)
     shapes, read = migration.upgrade_arrays(progress, arrays, read)
     shapes, read = migration.upgrade_pairs(shapes, arrays, read, simulation.problem.network)
+    shapes, read = migration.upgrade_moments(shapes, arrays, read)
     for name, leaf in arrays.items():
         if name not in shapes:
             raise InputError(f"{source} lacks the array {name}, which this run needs")

@@ -2,7 +2,7 @@
 
 import contextlib
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -31,10 +31,14 @@ class EagerSimulation(Simulation):
             options.update(compiles_values=True, inspects=False)
             super().__init__(*arguments, **options)
 
+    @contextlib.contextmanager
+    def _tracing(self, state: Any) -> Iterator[Callable[[], jax.stages.Traced]]:
+        yield partial(self._trace, state)
+
     def _trace(self, state: Any) -> jax.stages.Traced:
         """Trace a round or, if its hooks need real arrays, a stand-in with results of the same shapes."""
-        with jax.disable_jit(False), contextlib.suppress(Exception):
-            return super()._trace(state)
+        with jax.disable_jit(False), contextlib.suppress(Exception), super()._tracing(state) as trace:
+            return trace()
         algorithm = self.algorithm
         key = jax.random.key(0)
         _, info = infer_shapes(

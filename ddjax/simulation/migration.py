@@ -5,13 +5,15 @@ This part of `storage.migration` lies in a lower layer, because users open check
 
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
+from ddjax.backend import sharding
 from ddjax.backend.sharding import place_on_mesh
 from ddjax.errors import InputError
 from ddjax.networks import Network
@@ -92,6 +94,29 @@ def upgrade_pairs(
         return arrays | {path: convert(path, arrays[path], leaves[path]) for path in changed}
 
     return {**shapes, **{path: list(needed[path].shape) for path in changed}}, read_upgraded
+
+
+def upgrade_moments(shapes: dict[str, Any], needed: Mapping[str, Any], read: Read) -> tuple[dict[str, Any], Read]:
+    """Return the shapes and the reader of a checkpoint in which 0.15 has stored Muon's moments as `[in, out]`."""
+
+    def swap(shape: Sequence[int]) -> list[int]:
+        return [*shape[:-2], *shape[:-3:-1]]
+
+    moments = [name for name in needed.keys() & shapes.keys() if re.search("optimizer.*kernel", name)]
+    ranks = {len(shapes[name]) for name in moments if swap(needed[name].shape) == shapes[name] != swap(shapes[name])}
+    swapped = [name for name in moments if len(shapes[name]) in ranks]  # including the square ones
+
+    def read_upgraded(arrays: dict[str, Any]) -> dict[str, Any]:
+        requests = {name: _replicate(arrays[name], shapes[name]) for name in swapped}
+        restored = read(arrays | requests)
+        transposed = {name: sharding.to_host(restored[name]).mT for name in swapped}
+        return restored | {name: sharding.place_on_mesh(x, arrays[name].sharding) for name, x in transposed.items()}
+
+    return shapes | {name: swap(shapes[name]) for name in swapped}, read_upgraded
+
+
+def _replicate(leaf: Any, shape: Sequence[int]) -> jax.ShapeDtypeStruct:
+    return jax.ShapeDtypeStruct(shape, leaf.dtype, sharding=sharding.replicated_sharding(leaf.sharding.mesh))
 
 
 def _make_zeros(leaf: Any) -> Any:

@@ -1,5 +1,6 @@
 """Runs of a simulation, with evaluations along the way."""
 
+import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -183,25 +184,69 @@ def iterate(
     host.release_freed_memory()
     seconds_compile += time.perf_counter() - start
     progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
-    pace = block = simulation.plan.block
-    while rounds_done < rounds:
-        stop = min((last.round // eval_every + 1) * eval_every, rounds)
-        while rounds_done < stop:
-            until, ended = _synchronize_stop(min(rounds_done + pace, stop), interrupted(), simulation.mesh)
-            if ended:
-                yield Snapshot(state, messages, totals, seconds), last
-                return
-            start = time.perf_counter()
-            with waiting_for(f"training round {rounds_done + 1:,}"):
-                state, totals = simulation.advance(key, state, totals, until)
-            elapsed = time.perf_counter() - start
-            seconds += elapsed
-            pace = adapt_pace(until - rounds_done, elapsed, block)
-            rounds_done = until
-            progress(Progress(rounds_done, seconds, seconds_compile, seconds_evaluate))
-        snapshot, last = close_interval(simulation, Snapshot(state, messages, totals, seconds), rounds_done, last)
-        _, messages, totals, _ = snapshot
-        yield snapshot, last
+    pauses = Pauses(rounds_done, last.round, rounds, eval_every, simulation.plan.block)
+    for proposal in pauses:
+        until, ended = _synchronize_stop(proposal, interrupted(), simulation.mesh)
+        if ended:
+            yield Snapshot(state, messages, totals, seconds), last
+            return
+        with pauses.training(until):
+            state, totals = simulation.advance(key, state, totals, until)
+        seconds += pauses.seconds
+        progress(Progress(until, seconds, seconds_compile, seconds_evaluate))
+        if pauses.is_evaluation_due:
+            snapshot, last = close_interval(simulation, Snapshot(state, messages, totals, seconds), until, last)
+            _, messages, totals, _ = snapshot
+            yield snapshot, last
+
+
+class Pauses:
+    """The rounds at which a run or a batch pauses: for each evaluation, and about every half second in between.
+
+    Args:
+      round: number of rounds done.
+      evaluated: round of the last evaluation.
+      rounds: number of rounds of the whole run.
+      eval_every: number of rounds between two evaluations.
+      block: number of rounds in one iteration of the compiled loop.
+
+    Attributes:
+      seconds: duration of the last `training`.
+      is_evaluation_due: whether that training has ended at a round that is evaluated.
+    """
+
+    def __init__(self, round: int, evaluated: int, rounds: int, eval_every: int, block: int):
+        self._round = round
+        self._evaluated = evaluated
+        self._rounds = rounds
+        self._eval_every = eval_every
+        self._block = block
+        self._pace = block
+        self.seconds = 0.0
+        self.is_evaluation_due = False
+
+    @property
+    def _next_evaluation(self) -> int:
+        scheduled = (self._evaluated // self._eval_every + 1) * self._eval_every
+        return max(self._round, min(scheduled, self._rounds))  # a resumed run may have another `eval_every`
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the round of the next pause, until `training` has reached the last round."""
+        while self._round < self._rounds:
+            yield min(self._round + self._pace, self._next_evaluation)
+
+    @contextlib.contextmanager
+    def training(self, until: int) -> Iterator[None]:
+        """Time the `with` block, which trains up to the round `until`."""
+        start = time.perf_counter()
+        with waiting_for(f"training round {self._round + 1:,}"):
+            yield
+        self.seconds = time.perf_counter() - start
+        self._pace = adapt_pace(until - self._round, self.seconds, self._block)
+        self.is_evaluation_due = until == self._next_evaluation
+        self._round = until
+        if self.is_evaluation_due:
+            self._evaluated = until
 
 
 def adapt_pace(rounds: int, seconds: float, block: int) -> int:

@@ -1,8 +1,9 @@
 """Compilation of an algorithm for a problem; all rounds between two evaluations run in one jitted loop."""
 
+import contextlib
 import copy
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
@@ -218,10 +219,13 @@ class Simulation:
             return algorithm.predict(call_init(algorithm, key, problem), problem.x_test[:1])
 
         try:
-            traced = self._trace(state)
+            with self._tracing(state) as trace:
+                traced = trace()
             if inspects:
                 with mute_debugging(), jax.set_mesh(self.mesh):
-                    check_repeatable(traced, self._trace(state))
+                    with self._tracing(state) as trace:
+                        repeated = trace()
+                    check_repeatable(traced, repeated)
                     key = abstract_key()
                     jax.eval_shape(start_and_predict, key, tree_shapes(self.problem), self.hyperparameters)
             return traced
@@ -241,13 +245,14 @@ class Simulation:
         agree = np.array_equal if self._make.compiles_values else lambda a, b: np.shape(a) == np.shape(b)
         return jax.tree.all(jax.tree.map(agree, hyperparameters, self.hyperparameters))
 
-    def _trace(self, state: Any) -> jax.stages.Traced:
-        """Trace one round of the algorithm; only the shapes and dtypes of `state` are used."""
+    @contextlib.contextmanager
+    def _tracing(self, state: Any) -> Iterator[Callable[[], jax.stages.Traced]]:
+        """Yield a function that traces one round of the algorithm; only the shapes and dtypes of `state` are used."""
         round = jax.jit(partial(self._make.round))  # a new function, for which JAX has no earlier trace
         key = abstract_key()
         noise_key = None if self.problem.protection is None else jax.eval_shape(convert_to_threefry, key)
         with waiting_for("tracing a round"), jax.set_mesh(self.mesh), follow_plan(self.plan):
-            return round.trace(key, state, tree_shapes(self.problem), self.hyperparameters, noise_key)
+            yield partial(round.trace, key, state, tree_shapes(self.problem), self.hyperparameters, noise_key)
 
     def _describe_round(self, traced: jax.stages.Traced) -> RoundShapes:
         program = open_program(traced)
@@ -371,7 +376,9 @@ class Simulation:
         clone._current = algorithm
         clone._make = dataclasses.replace(self._make, source=algorithm, is_faulty=False, built=None)
         clone.shapes = self.shapes._replace(state=state)
-        clone._compile(clone._trace(state))
+        with clone._tracing(state) as trace:
+            traced = trace()
+        clone._compile(traced)
         return clone
 
     def _place(self, tree: Any, layout: Any = None) -> Any:

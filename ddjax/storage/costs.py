@@ -20,7 +20,7 @@ from ddjax.settings.measurements import without_measurements
 from ddjax.settings.record import Record, mark_given
 from ddjax.simulation.untrained import dry_run_simulation
 from ddjax.storage.resuming import decide_or_resume, ignore_rounding, saved_config
-from ddjax.text.units import format_number, format_simulated_time
+from ddjax.text import format_number, format_simulated_time
 
 _COUNTED = ("bytes_sent_total", "bytes_sent_max", "bytes_received_max", "device_steps")
 

@@ -27,7 +27,7 @@ from ddjax.backend.retries import OutageError, RemoteError, TransferQueue, Trans
 from ddjax.errors import InputError
 from ddjax.storage import layout
 from ddjax.storage.layout import MARKER, SUMMARY
-from ddjax.text.units import format_duration
+from ddjax.text import format_duration
 
 # Errors while the local copy is being deleted; `mkdir(exist_ok=True)` raises the second if a folder goes meanwhile.
 _VANISHED = FileNotFoundError, FileExistsError

@@ -12,8 +12,6 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.consensus.rule import ConsensusRule
 from ddjax.backend.accelerators import describe_backend
 from ddjax.backend.plan import follow_plan, store_plan
-from ddjax.changes.trace_changes import TRACES
-from ddjax.changes.traces import trace_users_code
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment
@@ -31,6 +29,8 @@ from ddjax.settings.parameters import list_selected_entries
 from ddjax.settings.record import Record
 from ddjax.settings.titles import algorithm_title
 from ddjax.simulation import Evaluation
+from ddjax.storage.changes.trace_changes import TRACES
+from ddjax.storage.changes.traces import trace_users_code
 from ddjax.storage.files import csv_text
 from ddjax.storage.publishing import add_data_digests, record_data_digests, remove_private_facts
 from ddjax.storage.stored_settings import SECRET_NOISE, store_settings

@@ -8,11 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.backend.accelerators import describe_backend
+from ddjax.backend.commands import quote
+from ddjax.backend.hashing.fingerprints import Fingerprint
 from ddjax.backend.plan import ExecutionPlan, restore_plan
-from ddjax.changes.code_changes import check_code, read_record
-from ddjax.changes.data_changes import check_stored_data, may_hide_changes
-from ddjax.changes.readings import changed_reading
-from ddjax.changes.trace_changes import TRACES, TraceRecord, compare_traces
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
 from ddjax.errors import InputError, changed_parameters_message, warn_user
@@ -23,7 +21,6 @@ from ddjax.experiments.construction.pretrained import find_new_places, use_recor
 from ddjax.experiments.construction.profiles import profile_files
 from ddjax.experiments.construction.rules import Sources, decide
 from ddjax.experiments.file_names import CONFIG
-from ddjax.hashing.fingerprints import Fingerprint
 from ddjax.registry import BoundSpec, bound_objects
 from ddjax.schedules import build_schedule
 from ddjax.settings.conditions import PRIVACY
@@ -34,6 +31,9 @@ from ddjax.settings.parameters import setting_fields
 from ddjax.settings.record import IMPLIED, Decision, Record, mark_given
 from ddjax.settings.settings import SCHEDULE_SETTINGS, Settings
 from ddjax.simulation import Evaluation, Snapshot, accounting
+from ddjax.storage.changes.code_changes import check_code, read_record
+from ddjax.storage.changes.data_changes import changed_reading, check_stored_data, may_hide_changes
+from ddjax.storage.changes.trace_changes import TRACES, TraceRecord, compare_traces
 from ddjax.storage.configs import NoRunError, read_config
 from ddjax.storage.files import is_vacant
 from ddjax.storage.migration.corrections import describe_misreading, explain_other_division, explain_refusal
@@ -41,7 +41,6 @@ from ddjax.storage.migration.inputs import is_divided_differently, list_file_dig
 from ddjax.storage.migration.origins import predates_corrections
 from ddjax.storage.records import check_prng_options, read_prng_options
 from ddjax.storage.stored_settings import list_derived, list_stored_decisions
-from ddjax.text.commands import quote
 from ddjax.version import __version__
 
 

@@ -13,13 +13,7 @@ from typing import Any
 
 import jax
 
-from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.processes import broadcast_from_first_process, max_over_processes
-from ddjax.changes.column_writers import (
-    CALLBACKS,
-    check_callbacks,
-)
-from ddjax.changes.trace_changes import TRACES, TraceRecord
 from ddjax.data.patterns import is_pattern, split_pattern
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction.experiment import Experiment
@@ -28,8 +22,13 @@ from ddjax.registry import partition_spec
 from ddjax.settings.objects import Code
 from ddjax.settings.record import Record
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot
-from ddjax.simulation.checkpoint import HostCheckpoints, UnreadableError, list_steps
+from ddjax.simulation.checkpoint import HostCheckpoints
 from ddjax.storage import layout, records
+from ddjax.storage.changes.column_writers import (
+    CALLBACKS,
+    check_callbacks,
+)
+from ddjax.storage.changes.trace_changes import TRACES, TraceRecord
 from ddjax.storage.files import (
     csv_text,
     errors_with_filename,
@@ -45,6 +44,7 @@ from ddjax.storage.migration.origins import name_original
 from ddjax.storage.migration.runs import upgrade_state
 from ddjax.storage.mirror import Mirror
 from ddjax.storage.model_files import Trained, remove_models, save_models
+from ddjax.storage.recovery import Recovery
 from ddjax.storage.resuming import (
     check_data,
     check_files,
@@ -53,7 +53,7 @@ from ddjax.storage.resuming import (
     check_traffic,
     saved_config,
 )
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 
 class RunFolder:
@@ -105,7 +105,8 @@ class RunFolder:
         try:
             if settings.resume:
                 broadcast_from_first_process(self._require_closed_tables)
-                self._verify_checkpoints()
+                self._recovery.verify()
+                self.checkpoints._accept_latest()
                 self._repair_metrics()
                 broadcast_from_first_process(self._index_tables)
         except BaseException:
@@ -214,14 +215,10 @@ class RunFolder:
         if self._settings.resume:
             broadcast_from_first_process(check)
 
-    def _verify_checkpoints(self) -> None:
-        """Move the damaged checkpoints aside; Orbax reads some files of the older one too."""
-        for step in reversed(list_steps(self.checkpoints.directory)):
-            has_own_copy = self._writes or self._mirror.url
-            damage = self._mirror.verify_unit(self.path, f"checkpoints/{step}") if has_own_copy else ""
-            if max_over_processes(bool(damage)):
-                self._set_aside(step, damage or "as another process has found")
-        self.checkpoints._accept_latest()
+    @property
+    def _recovery(self) -> Recovery:
+        has_own_copy = bool(self._writes or self._mirror.url)
+        return Recovery(self._mirror, self.path, self._set_aside, has_own_copy, max_over_processes)
 
     def _set_aside(self, step: int, damage: str) -> None:
         unit = f"checkpoints/{step}"
@@ -233,24 +230,16 @@ class RunFolder:
 
     def restore(self, experiment: Experiment) -> tuple[Snapshot, Evaluation] | None:
         """Load the newest intact checkpoint; `None` if there is none."""
-        steps = list_steps(self.checkpoints.directory)
-        if not steps:
-            return None
-        try:
+
+        def read(step: int) -> tuple[Snapshot, Evaluation]:
+            self.checkpoints._accept_latest()
             snapshot, last = self.checkpoints.restore(experiment.simulation)
-        except UnreadableError:
-            # Without checksums, the cause may be another, so the only checkpoint stays.
-            is_intact = (self.checkpoints.directory / str(steps[-1]) / CHECKSUMS).exists()
-            if is_intact or len(steps) == 1 or jax.process_count() > 1:
-                raise
-        else:
             check_traffic(experiment, snapshot, last, saved_config(self.path))
-            state = upgrade_state(experiment, self.checkpoints.directory / str(steps[-1]), snapshot.state)
+            state = upgrade_state(experiment, self.checkpoints.directory / str(step), snapshot.state)
             return snapshot._replace(state=state), last
-        self._mirror.require(self.path, self._mirror.list_names(self.path))
-        self._set_aside(steps[-1], "it cannot be read")
-        self._verify_checkpoints()
-        return self.restore(experiment)
+
+        # Without checksums, the cause may be another, so the only checkpoint stays, and with several processes all do.
+        return self._recovery.read_newest(read, spared=1 if jax.process_count() == 1 else math.inf)
 
     def complete(self) -> bool:
         """Return whether the run to resume is complete and has no checkpoint from which to continue.

@@ -10,7 +10,7 @@ import numpy as np
 
 from ddjax.errors import InputError
 from ddjax.storage.files import truncate_file
-from ddjax.text.phrases import install_hint
+from ddjax.text import install_hint
 
 
 def check_tensorboard(folder: str) -> None:

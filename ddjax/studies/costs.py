@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from ddjax.algorithms.methods.algorithm import count_examples
+from ddjax.algorithms.ledger import count_examples
 from ddjax.backend.unstable import list_inner_programs, open_program
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.learning.population import FIRST_GRADIENT, FURTHER_GRADIENT

@@ -10,11 +10,11 @@ import numpy as np
 from flax import nnx
 from jax.flatten_util import ravel_pytree
 
+from ddjax.backend.hashing.identity import identify
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.backend.precision import prefer_float64_hardware
 from ddjax.data import Dataset
 from ddjax.errors import InputError
-from ddjax.hashing.identity import identify
 from ddjax.models import MODELS, ModelEntry
 from ddjax.registry import BoundSpec, NamedObject
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import numpy as np
 
-from ddjax.figures.line_figure import PaperFigure, draw_figure
-from ddjax.figures.looks import Look, choose_looks
-from ddjax.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
+from ddjax.reports.figures.line_figure import PaperFigure, draw_figure
+from ddjax.reports.figures.looks import Look, choose_looks
+from ddjax.reports.figures.panels import Line, Panel, add_fit, average_seeds, describe_spread
 from ddjax.settings.titles import legend_title
 from ddjax.studies.curves import Curve
 from ddjax.studies.fits import mask_rounding_noise
-from ddjax.studies.wording import ABOUT_FITS, QUANTITIES, find_fit, format_fit, group_by_x
+from ddjax.theory.wording import ABOUT_FITS, QUANTITIES, find_fit, format_fit, group_by_x
 
 _MOST_PANELS = 12
 _DEGREE_CLASSES = 5

@@ -8,7 +8,6 @@ from typing import Any
 
 import jax
 
-from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
@@ -88,7 +87,8 @@ def _compute_omega(experiment: Experiment, params: Any) -> float | None:
 def _list_compressors(experiment: Experiment) -> list[str]:
     """List the compressor that a run's settings or its mixer select, or else those that its method names."""
     settings = experiment.record
-    outline = find_outline(experiment.simulation.algorithm, experiment.problem)
+    find_outline = experiment.simulation.algorithm.outline_method
+    outline = find_outline(experiment.problem) if find_outline else None
     if outline and outline.plan.compressors:
         return sorted(outline.plan.compressors)
     if "compressor" in settings.used and settings.compressor:

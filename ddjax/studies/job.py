@@ -16,10 +16,10 @@ import jax
 import numpy as np
 import pandas as pd
 
-from ddjax.descriptions.overview import describe_graph_notes
 from ddjax.errors import InputError
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.file_names import CONFIG
+from ddjax.runs.descriptions.overview import describe_graph_notes
 from ddjax.settings.usage import learns_from_reference
 from ddjax.simulation import Simulation
 from ddjax.simulation.simulation import open_core

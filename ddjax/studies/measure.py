@@ -11,7 +11,6 @@ import jax
 import numpy as np
 
 from ddjax.algorithms.consensus.rule import find_rule
-from ddjax.algorithms.methods.algorithm import find_outline
 from ddjax.backend import sharding
 from ddjax.backend.keys import make_key
 from ddjax.errors import InputError
@@ -23,6 +22,7 @@ from ddjax.settings.parameters import replace_settings, select_parameters
 from ddjax.settings.record import ObjectiveSettings, Record
 from ddjax.simulation.programs import Program
 from ddjax.simulation.simulation import open_core, precompile
+from ddjax.storage.migration.studies import stack_devices, upgrade_result
 from ddjax.studies.centralized import keep_devices_apart
 from ddjax.studies.curves import (
     Curve,
@@ -83,8 +83,8 @@ def assemble_curve(
         for name, value in runs[0].facts.items()
         if name != "result"
     }
-    tuning = {"tuned_for": "rounds"} if find_ranges(cells[0], study) else {}  # as always until commit ca758137
-    facts |= {"derived": derived, "results": [tuning | run.facts["result"] for run in runs]}
+    is_tuned = bool(find_ranges(cells[0], study))
+    facts |= {"derived": derived, "results": [upgrade_result(run.facts, is_tuned) for run in runs]}
     if None in facts["spectral_gap"]:
         facts["spectral_gap"] = []
     cells = [_insert_results(cell, run.facts["result"]) for cell, run in zip(cells, runs, strict=True)]
@@ -93,8 +93,7 @@ def assemble_curve(
     with contextlib.suppress(InputError):  # a schedule may have no two positive values to fit
         facts["theory"] = predict_slopes(cells[0], facts, points[1:], fit_window(points, study.window))
     values = {name: np.array([run.values[name] for run in runs]) for name in runs[0].values}
-    # Commit ff833ea3 stored a single device for `centralized`.
-    devices = {name: np.array(np.broadcast_arrays(*(run.devices[name] for run in runs))) for name in runs[0].devices}
+    devices = {name: stack_devices([run.devices[name] for run in runs]) for name in runs[0].devices}
     return Curve(label, list(cells), points, values, devices, facts)
 
 
@@ -238,7 +237,8 @@ def _describe_local_smoothness(cell: SweepRun) -> str:
 
 def _describe_inferred_broadcasts(experiment: Experiment) -> str:
     """Return a note if the costs of a method include broadcasts that it does not call."""
-    outline = find_outline(experiment.simulation.algorithm, experiment.problem)
+    find_outline = experiment.simulation.algorithm.outline_method
+    outline = find_outline(experiment.problem) if find_outline else None
     inferred = outline.inferred if outline else []
     return "; ".join(f"inferred broadcast to all devices: {broadcast.describe()}" for broadcast in inferred)
 

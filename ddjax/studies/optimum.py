@@ -11,7 +11,7 @@ from scipy.sparse.linalg import LinearOperator, cg, eigsh
 
 from ddjax.backend.sharding import to_host
 from ddjax.errors import InputError
-from ddjax.learning.penalties import with_penalty
+from ddjax.learning.wrappers import with_penalty
 from ddjax.types import Learner, Problem, PyTree
 
 # `(θ [P], v [P] or [N, P]) → (f_n(θ) [N], ∇f_n(θ) [N, P], ∇²f_n(θ) v_n [N, P])` in float64.

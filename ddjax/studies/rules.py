@@ -16,11 +16,11 @@ from typing import Any
 import jax
 import numpy as np
 
+from ddjax.backend.hashing.identity import Identity, identify
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.calls import read_signature
 from ddjax.errors import InputError
 from ddjax.experiments.construction.factory import OPTIONAL
-from ddjax.hashing.identity import Identity, identify
 from ddjax.settings.fields import Deferred, Field, Role
 from ddjax.settings.formulas import evaluate_formula, parse_formula
 from ddjax.settings.grids import split_formulas

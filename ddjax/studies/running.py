@@ -14,7 +14,6 @@ from ddjax.algorithms import ALGORITHMS
 from ddjax.backend.precision import supports_float64
 from ddjax.backend.sharding import make_device_mesh
 from ddjax.backend.waits import waiting_for
-from ddjax.changes.stored_code import mask_formula
 from ddjax.data import find_dataset
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
@@ -30,6 +29,7 @@ from ddjax.settings.request import GivenSettings
 from ddjax.settings.settings import Settings
 from ddjax.settings.usage import describe_setting_users, learns_from_reference
 from ddjax.storage import records
+from ddjax.storage.changes.stored_code import mask_formula
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration.presets import restore_presets
 from ddjax.storage.migration.sweeps import keep_defaults
@@ -51,7 +51,6 @@ from ddjax.studies.settings import (
     is_tuned,
     shared_settings,
 )
-from ddjax.studies.wording import QUANTITIES
 from ddjax.sweeps import course, plan
 from ddjax.sweeps.cluster import connect_cluster
 from ddjax.sweeps.context import Context
@@ -59,7 +58,8 @@ from ddjax.sweeps.inventory import Inventory
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.reporter import Reporter
 from ddjax.sweeps.stored_plan import StoredPlan, read_plan
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
+from ddjax.theory.wording import QUANTITIES
 
 _OF_REPORT = ("output_dir", "window", "cost")  # settings that change no run
 _MOST_TUNED = 3

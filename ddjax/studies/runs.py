@@ -71,10 +71,6 @@ class RunTable:
         self.exemptions += [f"the runs have {name}={text}" for name, text in constant.items()]
         results = [result for curve in curves for result in curve.facts.get("results", [{}] * len(curve.cells))]
         self.runs = pd.DataFrame([row | result for row, result in zip(self.settings, results, strict=True)])
-        if "heterogeneity" in self.runs:  # commit ca758137 stored the rounding errors of float32 for equal devices
-            levels = (curve.facts.get("resolution") or [{}] * len(curve.cells) for curve in curves)
-            floors = [run.get("gradient_norm_sq", 0.0) for runs in levels for run in runs]
-            self.runs["heterogeneity"] = self.runs["heterogeneity"].mask(self.runs["heterogeneity"] < floors, 0.0)
 
     def label_rows(self, table: pd.DataFrame, apart: Sequence[str] = ()) -> pd.Series:
         """Name each row by those varied settings that tell runs apart, once the settings `apart` are known."""

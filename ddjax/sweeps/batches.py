@@ -15,7 +15,7 @@ from ddjax.errors import InputError
 from ddjax.settings.fields import Role
 from ddjax.sweeps.estimates import Estimate
 from ddjax.sweeps.plan import SweepRun
-from ddjax.text.units import format_bytes
+from ddjax.text import format_bytes
 
 # A batch has more rounds than this only if the sweep keeps enough batches for several workers.
 _MOST_ROUNDS, _FEWEST_BATCHES = 100_000, 8

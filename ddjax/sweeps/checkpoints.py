@@ -15,20 +15,21 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax.backend.accelerators import describe_backend
-from ddjax.backend.checksums import CHECKSUMS
 from ddjax.backend.plan import store_plan
 from ddjax.backend.retries import TransientError, is_transient
-from ddjax.changes.column_writers import (
-    record_callbacks,
-)
 from ddjax.errors import InputError
 from ddjax.experiments.construction.autotuning import STRATEGIES
 from ddjax.experiments.construction.experiment import Experiment
 from ddjax.experiments.runner import Run
 from ddjax.settings.objects import record_identities
 from ddjax.simulation import Checkpoints, Evaluation, Snapshot, checkpoint
+from ddjax.simulation.checkpoint import UnreadableError
 from ddjax.storage import layout
+from ddjax.storage.changes.column_writers import (
+    record_callbacks,
+)
 from ddjax.storage.mirror import Mirror
+from ddjax.storage.recovery import Recovery
 from ddjax.storage.resuming import ignore_rounding
 from ddjax.sweeps.batches import RunBatch, measure_progress
 from ddjax.sweeps.cells import Stopped
@@ -87,36 +88,31 @@ class _Directory:
         with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
             steps = checkpoint.list_steps(self._path / "checkpoints")
         self._step = max(steps, default=0)
-        # Orbax's manager reads from every checkpoint of its folder, so all are verified first.
-        for step in steps:
-            if damage := self.mirror.verify_unit(self._path, f"checkpoints/{step}"):
-                self._set_aside(step, damage)
-        runs: dict[str, _SavedRun] = {}
-        for step in reversed(checkpoint.list_steps(self._path / "checkpoints")):
-            with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
-                runs, damage = self._read_step(step)
-            if not damage:
-                break
-            self._set_aside(step, damage)
-        self.mirror.require(self._path, self.mirror.list_names(self._path))
-        return runs
-
-    def _read_step(self, step: int) -> tuple[dict[str, _SavedRun], str]:
-        """Return the runs of a checkpoint, or why reading it fails, unless checksums show it to be intact."""
+        recovery = Recovery(self.mirror, self._path, self._set_aside)
+        recovery.verify()
         try:
-            with self._open_manager() as manager:
-                arrays, content = checkpoint.read_checkpoint(manager, step)
-            runs = {}
-            for name, record in sorted(content["runs"].items(), key=lambda item: item[1]["number"]):
-                paths = record["progress"]["shapes"] if "progress" in record else ()
-                own_arrays = {path: arrays[f"{record['number']}{path}"] for path in paths}
-                runs[name] = _SavedRun(record, own_arrays, self.location)
-        except Exception as error:  # Orbax and TensorStore raise many kinds of errors
-            reason = str(error).partition("\n")[0][:120] or type(error).__name__
-            if is_transient(error) or (self._path / "checkpoints" / str(step) / CHECKSUMS).exists():
-                raise _make_error(self.location, f"cannot be read ({reason})") from None
-            return {}, reason
-        return runs, ""
+            runs = recovery.read_newest(self._read_step)
+        except UnreadableError as error:
+            raise _make_error(self.location, f"cannot be read ({error})") from None
+        self.mirror.require(self._path, self.mirror.list_names(self._path))
+        return runs or {}
+
+    def _read_step(self, step: int) -> dict[str, _SavedRun]:
+        with self.mirror.guard(self._path, self.mirror.list_names(self._path)):
+            try:
+                with self._open_manager() as manager:
+                    arrays, content = checkpoint.read_checkpoint(manager, step)
+                runs = {}
+                for name, record in sorted(content["runs"].items(), key=lambda item: item[1]["number"]):
+                    paths = record["progress"]["shapes"] if "progress" in record else ()
+                    own_arrays = {path: arrays[f"{record['number']}{path}"] for path in paths}
+                    runs[name] = _SavedRun(record, own_arrays, self.location)
+                return runs
+            except Exception as error:  # Orbax and TensorStore raise many kinds of errors
+                reason = str(error).partition("\n")[0][:120] or type(error).__name__
+                if is_transient(error):
+                    raise _make_error(self.location, f"cannot be read ({reason})") from None
+        raise UnreadableError(reason)
 
     def _set_aside(self, step: int, damage: str) -> None:
         name = layout.name_damaged(f"{self._key}/checkpoints/{step}")

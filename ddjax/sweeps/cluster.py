@@ -16,7 +16,7 @@ from ddjax.sweeps.cells import RunUpdate, Stopped
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.pool import PATIENCE, Pool
 from ddjax.sweeps.reporter import SILENT
-from ddjax.text.phrases import install_hint
+from ddjax.text import install_hint
 
 _ANSWER = 10  # seconds within which a scheduler must answer
 _LIST = 60  # seconds within which a busy scheduler must list its workers

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from ddjax.backend.waits import waiting_for
-from ddjax.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
 from ddjax.experiments.file_names import WARNINGS
@@ -31,6 +30,7 @@ from ddjax.settings.presets import pin_presets
 from ddjax.settings.record import Record
 from ddjax.settings.request import GivenSettings
 from ddjax.settings.usage import IGNORED_NO_REFERENCE, required_datasets
+from ddjax.storage.changes.data_changes import check_stored_data, may_hide_changes
 from ddjax.storage.migration.corrections import describe_errors, explain_other_division
 from ddjax.storage.migration.inputs import is_divided_differently_now, is_read_differently
 from ddjax.storage.migration.origins import predates_corrections
@@ -62,7 +62,7 @@ from ddjax.sweeps.stored_plan import StoredPlan, read_plan
 from ddjax.sweeps.tables import frame_to_csv
 from ddjax.sweeps.training_job import TrainingJob
 from ddjax.sweeps.worker import Job
-from ddjax.text.phrases import format_count, join_with_and
+from ddjax.text import format_count, join_with_and
 
 
 def resolve_sweep_folder(output_dir: str, cells: Sequence[SweepRun], selection: str = "") -> Path:

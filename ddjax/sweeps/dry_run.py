@@ -40,8 +40,7 @@ from ddjax.sweeps.requirements import (
 )
 from ddjax.sweeps.store import Store
 from ddjax.sweeps.training_job import TrainingJob
-from ddjax.text.phrases import format_count
-from ddjax.text.units import format_bytes
+from ddjax.text import format_bytes, format_count
 
 _WORTH_COMPILING = 50 * 10**6  # bytes of a round's temporary arrays, as estimated from shapes
 _SIZES = "run_bytes", "batch_bytes"

@@ -11,16 +11,16 @@ from ddjax.backend.accelerators import accelerator_memory_limit, has_unknown_mem
 from ddjax.backend.footprint import KERNEL_PRIMITIVE, matmul_flops, operation_count, outline_program, unpadded_bytes
 from ddjax.backend.plan import ExecutionPlan
 from ddjax.backend.unstable import open_program
-from ddjax.changes.traces import trace_users_code
-from ddjax.descriptions.overview import data_lines, describe_graph_notes
 from ddjax.errors import InputError
 from ddjax.experiments.construction import capacity, meshes
 from ddjax.experiments.construction.autotuning import Tuning, TuningOptions
 from ddjax.experiments.construction.experiment import Experiment, build_experiment
 from ddjax.experiments.weaknesses import describe_weaknesses
+from ddjax.runs.descriptions.overview import data_lines, describe_graph_notes
 from ddjax.settings.record import Decision
 from ddjax.simulation import Simulation, memory
 from ddjax.simulation.simulation import open_core
+from ddjax.storage.changes.traces import trace_users_code
 from ddjax.sweeps.allocation import Workload
 from ddjax.sweeps.plan import SweepRun
 

@@ -6,16 +6,16 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from ddjax.figures.figure_style import AXES, metric_label
-from ddjax.figures.line_figure import draw_panel
-from ddjax.figures.looks import choose_looks
-from ddjax.figures.panels import Line, Panel
 from ddjax.learning import TASKS
+from ddjax.reports.figures.figure_style import AXES, metric_label
+from ddjax.reports.figures.line_figure import draw_panel
+from ddjax.reports.figures.looks import choose_looks
+from ddjax.reports.figures.panels import Line, Panel
 from ddjax.settings.conditions import ABSENT, BINDING, escapes_condition
 from ddjax.settings.grids import LABEL
 from ddjax.settings.titles import legend_title
 from ddjax.simulation.summaries import is_percentage, name_worst
-from ddjax.sweeps.statistics import total_traffic_bytes
+from ddjax.sweeps.tables import total_traffic_bytes
 
 _SYSTEM = ("algorithm", LABEL, "consensus")  # settings that tell lines apart; other settings tell figures apart
 

@@ -42,7 +42,7 @@ from ddjax.settings.settings import Settings
 from ddjax.settings.titles import format_value
 from ddjax.settings.usage import describe_setting_users
 from ddjax.simulation.summaries import ADDITIONAL_METRICS
-from ddjax.text.phrases import install_hint
+from ddjax.text import install_hint
 
 COSTS_TO_TARGET = ("rounds_to_target", "bytes_to_target", "seconds_to_target")
 _sweep = partial(setting, section="The sweep")

@@ -27,7 +27,7 @@ from ddjax.sweeps.reporter import SILENT, Reporter, SweepDisplay
 from ddjax.sweeps.schedule import BatchQueue, can_start_beside, choose_program, predict_order
 from ddjax.sweeps.store import COLLECT_EVERY, Store
 from ddjax.sweeps.worker import WorkerInfo
-from ddjax.text.units import format_duration
+from ddjax.text import format_duration
 
 _LOOK_EVERY = 1.0  # seconds between two polls of the list of processes
 _HINT = 10  # polls without an event after which a note says what the sweep waits for

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from ddjax.changes.traces import list_traced_uses
 from ddjax.experiments.sweep_runs import SweepRun, hashed_run_name, split_copy
+from ddjax.storage.changes.traces import list_traced_uses
 
 _LONG_NUMBER = re.compile(r"\d+\.\d{12,}(?:e[+-]\d+)?")
 

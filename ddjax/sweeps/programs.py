@@ -19,7 +19,7 @@ from ddjax.sweeps.reporter import SILENT, Reporter
 from ddjax.sweeps.schedule import BatchQueue, count_parallel_batches
 from ddjax.sweeps.store import Store
 from ddjax.sweeps.training_job import TrainingJob
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 
 class EstimatedQueue(BatchQueue):

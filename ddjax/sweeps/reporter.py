@@ -9,7 +9,7 @@ from ddjax.errors import warn_user
 from ddjax.sweeps.batches import RunBatch
 from ddjax.sweeps.plan import SweepRun
 from ddjax.sweeps.schedule import BatchQueue
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 if TYPE_CHECKING:
     import pandas as pd

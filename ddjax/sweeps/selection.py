@@ -29,7 +29,8 @@ from ddjax.sweeps.plan import (
     make_runs,
     parse_byte_budgets,
 )
-from ddjax.sweeps.statistics import confidence_interval, total_traffic_bytes
+from ddjax.sweeps.tables import total_traffic_bytes
+from ddjax.theory.rates import confidence_interval
 
 # Values of lists in these sections are compared; values of lists in other sections are tuned.
 _COMPARED = ("Data", "Devices and network", "Privacy")

@@ -26,7 +26,7 @@ from ddjax.settings.record import Record
 from ddjax.sweeps.inventory import Division
 from ddjax.sweeps.plan import parse_shard
 from ddjax.sweeps.schedule import BatchQueue
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 _COMPILING = 3.0  # seconds, in the nominal time of `RunBatch.work`
 _PATIENCE = 7 * 24 * 3600  # seconds that a process waits for the others of `jax.distributed`

@@ -34,11 +34,6 @@ import pandas as pd
 from ddjax.backend.checksums import CHECKSUMS, add_checksum, format_checksums
 from ddjax.backend.remote import as_url, find_local_copy
 from ddjax.backend.retries import TransientError
-from ddjax.changes.column_writers import (
-    check_callbacks,
-)
-from ddjax.changes.stored_code import StoredCode, StoredWork
-from ddjax.changes.trace_changes import TraceRecord, trace_or_warn
 from ddjax.data.digests import digest_path
 from ddjax.data.patterns import is_pattern, match_files
 from ddjax.errors import InputError, warn_user
@@ -47,6 +42,11 @@ from ddjax.settings.grids import ANNOTATIONS
 from ddjax.settings.objects import Code
 from ddjax.settings.record import Origin, Record
 from ddjax.storage import files, layout
+from ddjax.storage.changes.column_writers import (
+    check_callbacks,
+)
+from ddjax.storage.changes.stored_code import StoredCode, StoredWork
+from ddjax.storage.changes.trace_changes import TraceRecord, trace_or_warn
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.migration import corrections
 from ddjax.storage.migration import sweeps as migration
@@ -63,7 +63,7 @@ from ddjax.sweeps.plan import SweepRun, hashed_run_name, split_copy
 from ddjax.sweeps.portable_names import adopt_planned_values, name_for_job_array
 from ddjax.sweeps.stored_plan import StoredPlan, read_configs, read_plan
 from ddjax.sweeps.tables import Poll, Results, frame_to_csv, read_tables, show_values_as_run
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 from ddjax.version import FORMAT, REVISION
 
 COLLECT_EVERY = 60.0  # seconds between two updates of the tables during the sweep

@@ -14,9 +14,6 @@ import numpy as np
 
 from ddjax.backend.keys import make_key
 from ddjax.backend.remote import as_url
-from ddjax.changes.column_writers import (
-    record_callbacks,
-)
 from ddjax.errors import DivergedError
 from ddjax.experiments import result_rows
 from ddjax.experiments.construction import capacity, execution
@@ -38,6 +35,9 @@ from ddjax.simulation.batch_runner import fill_batch, iterate_batch
 from ddjax.simulation.simulation import has_data, precompile
 from ddjax.simulation.summaries import summarize_evaluation
 from ddjax.storage import records
+from ddjax.storage.changes.column_writers import (
+    record_callbacks,
+)
 from ddjax.storage.configs import holds_sweep
 from ddjax.storage.files import align_columns, csv_text
 from ddjax.storage.model_files import collect_models, format_model_files, select_models

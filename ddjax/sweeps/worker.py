@@ -22,7 +22,6 @@ from ddjax.backend.cores import keep_kernels_on_one_core
 from ddjax.backend.memo import Memo, share_results
 from ddjax.backend.memory_maps import SHORTAGE, count_spare_maps
 from ddjax.backend.retries import TransientError
-from ddjax.changes.traces import trace_users_code
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution, inputs
 from ddjax.experiments.construction.capacity import is_out_of_memory
@@ -31,6 +30,7 @@ from ddjax.settings import extensions
 from ddjax.settings.record import Record
 from ddjax.simulation import Simulation, memory
 from ddjax.storage import records
+from ddjax.storage.changes.traces import trace_users_code
 from ddjax.sweeps import estimates
 from ddjax.sweeps.allocation import Layout
 from ddjax.sweeps.batches import RunBatch, select_runs

@@ -25,11 +25,11 @@ from testlib.small import (
 )
 
 import ddjax
-from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.experiments import build
 from ddjax.experiments.construction.profiles import load_profiles
-from ddjax.figures.run_figures import plot
+from ddjax.extensions.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.learning import round_keys
+from ddjax.reports.figures.run_figures import plot
 from ddjax.simulation.deadline import with_deadline
 from ddjax.simulation.timing import Timing
 

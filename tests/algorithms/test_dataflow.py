@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import ddjax
-from ddjax.algorithms.methods.algorithm import Method, run_dry
-from ddjax.algorithms.methods.oracle import Sampling
 from ddjax.experiments import build
+from ddjax.extensions.methods.algorithm import Method, run_dry
+from ddjax.extensions.methods.oracle import Sampling
 from ddjax.learning import LossTerm
 from ddjax.stacked import replicate_tree
 

@@ -7,8 +7,8 @@ from testlib.loops import Drawn, follow, joined, logits, softmax, step_on
 from testlib.small import CLASSES, close, jit, make_learners, one_round, small_problem
 
 import ddjax
-from ddjax.algorithms.def_kt import draw_pairs
 from ddjax.errors import InputError
+from ddjax.extensions.algorithms.def_kt import draw_pairs
 from ddjax.networks import build_topology
 
 KEY = jax.random.key(7)

@@ -8,9 +8,9 @@ from testlib.loops import follow, joined, logits, softmax
 from testlib.small import BATCH, CLASSES, DEVICES, close, jit, make_learners, rounds, small_problem
 
 import ddjax
-from ddjax.algorithms.idkd import roc_threshold
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
+from ddjax.extensions.algorithms.idkd import roc_threshold
 from ddjax.learning import round_keys
 
 KEY, AFTER, THRESHOLD = jax.random.key(7), 5, 0.6

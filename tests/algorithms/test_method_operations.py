@@ -12,9 +12,9 @@ from flax import linen
 import ddjax
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import draw_clients
-from ddjax.algorithms.methods.algorithm import Method, run_dry
-from ddjax.algorithms.methods.entries import make_method_entry
-from ddjax.algorithms.methods.oracle import Sampling
+from ddjax.extensions.methods.algorithm import Method, run_dry
+from ddjax.extensions.methods.entries import make_method_entry
+from ddjax.extensions.methods.oracle import Sampling
 from ddjax.learning import round_keys
 from ddjax.mixing.compression import declare_unbiased, top_k
 

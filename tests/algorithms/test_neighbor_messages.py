@@ -9,9 +9,9 @@ import pytest
 from testlib.small import DEVICES, close, compressor, make_learners, small_problem
 
 import ddjax
-from ddjax.algorithms.protocols.operations import ProtocolOperations
-from ddjax.algorithms.protocols.setup import Setup
 from ddjax.experiments import build
+from ddjax.extensions.protocols.operations import ProtocolOperations
+from ddjax.extensions.protocols.setup import Setup
 from ddjax.learning import round_keys
 from ddjax.mixing.server import make_server_receiver
 from ddjax.networks import Faulty, Request, as_network

@@ -20,8 +20,8 @@ from testlib.small import (
 )
 
 import ddjax
-from ddjax.algorithms import fedrep
 from ddjax.errors import InputError
+from ddjax.extensions.algorithms import fedrep
 from ddjax.learning import calibrate_dp_noise, draw_without_replacement, round_keys
 from ddjax.learning.layers import mark_last_layer
 from ddjax.models import MODELS, ModelEntry, build_model

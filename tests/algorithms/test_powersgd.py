@@ -7,7 +7,7 @@ import pytest
 from testlib.small import close
 
 import ddjax
-from ddjax.algorithms.methods.layout import Layout
+from ddjax.extensions.methods.layout import Layout
 from ddjax.models import by_name
 
 N, RANK, ETA, BETA, DECAY = 3, 2, 0.05, 0.9, 0.01

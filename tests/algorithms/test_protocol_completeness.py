@@ -11,8 +11,8 @@ import pytest
 import ddjax
 from ddjax.algorithms import ALGORITHMS, Variant, build_fedavg
 from ddjax.algorithms.fedavg import FEDERATED
-from ddjax.descriptions.overview import _describe_training
 from ddjax.experiments import build
+from ddjax.runs.descriptions.overview import _describe_training
 from ddjax.stacked import replicate_tree
 
 SMALL = {"models": "linear", "devices": 4, "rounds": 3, "eval_every": 3, "host_devices": 1}
@@ -171,7 +171,7 @@ def test_a_protocol_resumes_after_an_earlier_revision_has_traced_its_round_other
     settings = SMALL | {"algorithm": gathers, "output_dir": tmp_path, "verbose": False}
     settings |= {"eval_every": 1, "checkpoint_every": 1}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ddjax.changes.round_traces.REVISION", 15)
+        patch.setattr("ddjax.storage.changes.round_traces.REVISION", 15)
         patch.setattr("ddjax.experiments.construction.factory.state_largest_degree", lambda topology: topology)
         ddjax.train(**settings | {"rounds": 1})
     resumed = ddjax.train(**settings, resume=True)

@@ -10,9 +10,9 @@ import pytest
 
 import ddjax
 from ddjax.algorithms.consensus.operations import ConsensusOperations
-from ddjax.algorithms.methods.operations import Operations
-from ddjax.algorithms.protocols.operations import ProtocolOperations
 from ddjax.experiments import build
+from ddjax.extensions.methods.operations import Operations
+from ddjax.extensions.protocols.operations import ProtocolOperations
 from ddjax.learning import LossTerm
 
 N = 4

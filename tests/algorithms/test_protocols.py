@@ -14,9 +14,9 @@ from scipy.special import softmax
 from testlib.small import CLASSES, DEVICES, close, compressor, make_learners, matrix_of, small_problem
 
 import ddjax
-from ddjax.algorithms.protocols.operations import ProtocolOperations
-from ddjax.algorithms.protocols.setup import Setup
 from ddjax.experiments import build
+from ddjax.extensions.protocols.operations import ProtocolOperations
+from ddjax.extensions.protocols.setup import Setup
 from ddjax.learning import LossTerm, round_keys
 from ddjax.mixing.server import make_server_receiver
 from ddjax.networks import Faulty

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import ddjax
-from ddjax.algorithms.messages import maps
 from ddjax.experiments import build
+from ddjax.extensions.message_check import maps
 from ddjax.stacked import expand_like, replicate_tree, scale, subtract
 
 N = 6

@@ -24,7 +24,7 @@ RUN |= {"learning_rate": 0.2, "eval_every": 4, "host_devices": 1}
 
 @pytest.fixture(autouse=True)
 def own_registry(monkeypatch):
-    monkeypatch.setattr(CONSENSUS, "_entries", dict(CONSENSUS._entries))
+    monkeypatch.setattr(CONSENSUS, "_added", dict(CONSENSUS._added))
 
 
 def sharpened(s, net, sharpness=0.1):

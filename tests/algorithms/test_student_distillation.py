@@ -10,8 +10,8 @@ from testlib.loops import Drawn, joined, step_on, with_bias
 from testlib.small import CLASSES, DEVICES, DIMENSIONS, close, compressor, make_learners, rounds, small_problem
 
 import ddjax
-from ddjax.algorithms.per_architecture import average_per_architecture
 from ddjax.experiments import build
+from ddjax.extensions.algorithms.per_architecture import average_per_architecture
 from ddjax.learning import round_keys
 from ddjax.learning.gauss_newton import Linearization, fit_outputs
 from ddjax.learning.reference_phase import draw_reference

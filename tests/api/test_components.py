@@ -15,8 +15,8 @@ from flax import nnx
 
 import ddjax
 from ddjax import registry
+from ddjax.backend.hashing.identity import identify
 from ddjax.experiments import build
-from ddjax.hashing.identity import identify
 from ddjax.mixing.compression import uint8
 from ddjax.mixing.median import median
 from ddjax.settings.settings import Settings
@@ -57,10 +57,10 @@ def from_args(rngs):
 @pytest.mark.second_tier("integration")
 def test_concurrent_calls_give_their_sequential_results():
     calls = [{"dataset": (X, Y % classes), "optimizer": optax.sgd(classes / 10)} for classes in (2, 3, 4, 3)]
-    before = [dict(kind._entries) for kind in registry._registries]
+    before = [dict(kind._added) for kind in registry._registries]
     with ThreadPoolExecutor(4) as pool:
         together = [*pool.map(lambda call: weights(train(**call)), calls)]
-    assert [dict(kind._entries) for kind in registry._registries] == before
+    assert [dict(kind._added) for kind in registry._registries] == before
     assert [min(map(np.size, each.values())) for each in together] == [2, 3, 4, 3]
     np.testing.assert_equal(together, [weights(train(**call)) for call in calls])
 

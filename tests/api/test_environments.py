@@ -24,9 +24,9 @@ from ddjax.api.translation import read_keywords
 from ddjax.backend.unstable import TESTED_VERSIONS
 from ddjax.experiments import Settings, build
 from ddjax.experiments.construction.execution import configure_jax
-from ddjax.figures.figure_style import Figure, default_style
-from ddjax.figures.line_figure import figure_bytes
 from ddjax.registry import bound_objects
+from ddjax.reports.figures.figure_style import Figure, default_style
+from ddjax.reports.figures.line_figure import figure_bytes
 from ddjax.settings.record import Record
 
 ROOT = Path(__file__).parents[2]

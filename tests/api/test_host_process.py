@@ -9,8 +9,8 @@ from pathlib import Path
 import optax
 import pytest
 
+from ddjax.backend.hashing.libraries import is_library_file
 from ddjax.backend.mistakes import is_users_file
-from ddjax.hashing.libraries import is_library_file
 
 INTEGRATION = pytest.mark.second_tier("integration")
 TINY = {"algorithm": "local", "models": "linear", "devices": 2, "rounds": 2, "host_devices": 1}
@@ -65,7 +65,7 @@ def test_a_run_from_joblib_leaves_the_classes_of_the_script_alone(launch, tmp_pa
 
 FORKS = """
 import multiprocessing, time
-from ddjax.terminal import signals
+from ddjax.api.terminal import signals
 
 signals._PATIENCE = 0.1
 with signals.handle_signals("command", ends=True):

@@ -16,14 +16,14 @@ from flax import nnx
 from testlib.records import plain_record
 
 import ddjax
-from ddjax.changes.code_changes import compare_code
+from ddjax.backend.hashing.identity import identify
 from ddjax.experiments import Settings
-from ddjax.hashing.identity import identify
 from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import compression
 from ddjax.models import MODELS
 from ddjax.models.modules import module_entry
 from ddjax.settings.objects import Code, bind_components, list_code
+from ddjax.storage.changes.code_changes import compare_code
 
 X, Y = np.random.default_rng(0).random((40, 4), "f"), np.arange(40) % 2
 

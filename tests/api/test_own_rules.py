@@ -33,7 +33,7 @@ def fading(s, net, decay=0.5):
 
 @pytest.fixture(autouse=True)
 def own_registry(monkeypatch, tmp_path):
-    monkeypatch.setattr(CONSENSUS, "_entries", dict(CONSENSUS._entries))
+    monkeypatch.setattr(CONSENSUS, "_added", dict(CONSENSUS._added))
     monkeypatch.chdir(tmp_path)
 
 

@@ -17,8 +17,8 @@ from testlib import small
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS, CONSENSUS
+from ddjax.backend.hashing.identity import identify
 from ddjax.experiments import Settings
-from ddjax.hashing.identity import identify
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 

@@ -8,7 +8,7 @@ import pytest
 from testlib.released_files import copied, unpacked
 
 import ddjax
-from ddjax.hashing.identity import identify
+from ddjax.backend.hashing.identity import identify
 
 pytestmark = pytest.mark.usefixtures("sketched")
 COMMIT = "1de73b06"

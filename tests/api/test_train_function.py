@@ -17,8 +17,8 @@ from testlib.commands import FAST, call, rows, summary
 import ddjax
 from ddjax.api.keywords import SweepKeywords, TrainKeywords
 from ddjax.api.translation import in_keywords
+from ddjax.backend.hashing.identity import identify
 from ddjax.cli import predict
-from ddjax.hashing.identity import identify
 from ddjax.models import MODELS
 
 pytestmark = pytest.mark.usefixtures("reused_programs")

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from ddjax.hashing.fingerprints import fingerprint_arrays, fingerprint_function
+from ddjax.backend.hashing.fingerprints import fingerprint_arrays, fingerprint_function
 
 X = np.ones(4, np.float32)
 

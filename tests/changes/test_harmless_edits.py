@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import ddjax
-from ddjax.hashing.identity import identify
+from ddjax.backend.hashing.identity import identify
 from ddjax.mixing import COMPRESSORS, compression
 
 SMALL = {"models": "linear", "devices": 4, "eval_every": 1, "host_devices": 1, "verbose": False}

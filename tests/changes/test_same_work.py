@@ -16,10 +16,10 @@ from flax import nnx
 
 import ddjax
 from ddjax.backend.retries import TransientError
-from ddjax.changes import traces
-from ddjax.changes.traces import trace_users_code
 from ddjax.experiments import build
 from ddjax.reports.read import read_results
+from ddjax.storage.changes import traces
+from ddjax.storage.changes.traces import trace_users_code
 from ddjax.sweeps import store, tables, worker
 from ddjax.sweeps.cells import Stopped
 

@@ -7,9 +7,9 @@ from flax import linen
 from PIL import Image
 
 import ddjax
-from ddjax.changes.traces import trace_users_code
 from ddjax.errors import InputError
 from ddjax.experiments import build
+from ddjax.storage.changes.traces import trace_users_code
 
 X = np.random.default_rng(0).normal(size=(80, 4)).astype(np.float32)
 SMALL = {"dataset": (X, (X[:, 0] > 0).astype(int)), "models": "linear", "devices": 2, "rounds": 2}

@@ -10,7 +10,8 @@ from testlib.commands import cells, settings
 from testlib.records import plain_record
 
 from ddjax.cli import advise as advice
-from ddjax.sweeps import frontier, plan, recommendation
+from ddjax.extensions import advice as recommendation
+from ddjax.sweeps import frontier, plan
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 

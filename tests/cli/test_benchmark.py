@@ -11,9 +11,9 @@ from testlib.commands import benchmark as call
 from testlib.commands import one_line
 from testlib.small import jit
 
-from ddjax.benchmarks import jobs, workloads
-from ddjax.benchmarks.settings import BenchmarkSettings, expand_cases
-from ddjax.benchmarks.workloads import Case
+from ddjax.extensions.benchmarks import jobs, workloads
+from ddjax.extensions.benchmarks.settings import BenchmarkSettings, expand_cases
+from ddjax.extensions.benchmarks.workloads import Case
 from ddjax.learning import draw_without_replacement, round_keys
 
 KEY = jax.random.key(1)
@@ -225,7 +225,7 @@ def stacked(state):
 @pytest.mark.parametrize(("work", "model"), [("distillation", "mlp"), ("dsgd", "linear"), ("fedavg", "linear")])
 def test_stacked_baselines_do_the_same_work(peer, work, model, monkeypatch):
     convert = pytest.importorskip("torch").from_numpy if peer == "torch_batched" else jax.numpy.asarray
-    module = importlib.import_module(f"ddjax.benchmarks.{peer}")
+    module = importlib.import_module(f"ddjax.extensions.benchmarks.{peer}")
     case = Case(work, model, 3, 4, "ring", 5, examples_per_device=10)
     problem, algorithm = workloads.random_problem(case), workloads.build_algorithm(work, case)
     private, reference = drawn(case)
@@ -290,7 +290,7 @@ def as_torch(params, like):
 )
 def test_torch_does_the_same_work(work, model):
     torch = pytest.importorskip("torch")
-    from ddjax.benchmarks import torch_baseline
+    from ddjax.extensions.benchmarks import torch_baseline
 
     case = Case(work, model, 3, 4, "ring", 5, examples_per_device=10)
     problem, algorithm = workloads.random_problem(case), workloads.build_algorithm(work, case)

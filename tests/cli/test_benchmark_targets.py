@@ -10,14 +10,14 @@ from testlib.commands import benchmark as call
 from testlib.commands import one_line
 
 from ddjax.backend import sharding
-from ddjax.benchmarks import comparison, planning, targets, workloads
-from ddjax.benchmarks import settings as benchmark_settings
-from ddjax.benchmarks.compiled import HloModule, array_bytes
-from ddjax.benchmarks.launches import Launches, parse_launches
-from ddjax.benchmarks.settings import BenchmarkSettings, expand_cases
-from ddjax.benchmarks.workloads import Case
 from ddjax.cli import benchmark
 from ddjax.errors import InputError
+from ddjax.extensions.benchmarks import comparison, planning, targets, workloads
+from ddjax.extensions.benchmarks import settings as benchmark_settings
+from ddjax.extensions.benchmarks.compiled import HloModule, array_bytes
+from ddjax.extensions.benchmarks.launches import Launches, parse_launches
+from ddjax.extensions.benchmarks.settings import BenchmarkSettings, expand_cases
+from ddjax.extensions.benchmarks.workloads import Case
 
 CASE = Case("distillation", "linear", 4, 16, "ring", 64)
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from ddjax import __version__
+from ddjax.backend import commands
 from ddjax.settings.settings import select_fields
-from ddjax.text import commands
 from ddjax_command import main
 
 ROOT = Path(__file__).parents[2]

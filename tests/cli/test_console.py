@@ -16,24 +16,24 @@ import pytest
 from testlib.commands import FAST, call, settings, summary
 
 from ddjax.algorithms import ALGORITHMS
+from ddjax.api.terminal import sweep_progress
+from ddjax.api.terminal.progress import Display as Bar
+from ddjax.api.terminal.progress import Pace, WaitDisplay
+from ddjax.api.terminal.sweep_progress import _SAY_EVERY, Display
+from ddjax.api.terminal.sweep_progress import Pace as Left
 from ddjax.backend.plan import current_plan
 from ddjax.backend.waits import observe_waits, waiting_for
 from ddjax.cli import train
 from ddjax.cli.console import print_wall_time
-from ddjax.descriptions.messages import compare_with_model_size, message_lines
-from ddjax.descriptions.overview import data_lines
 from ddjax.experiments import Settings, build, result_rows
+from ddjax.runs.descriptions.messages import compare_with_model_size, message_lines
+from ddjax.runs.descriptions.overview import data_lines
+from ddjax.runs.stopwatch import Clock
 from ddjax.settings.checks import unused_settings
 from ddjax.simulation import Evaluation, Progress
 from ddjax.storage import records
 from ddjax.sweeps import plan
-from ddjax.terminal import sweep_progress
-from ddjax.terminal.progress import Display as Bar
-from ddjax.terminal.progress import Pace, WaitDisplay
-from ddjax.terminal.sweep_progress import _SAY_EVERY, Display
-from ddjax.terminal.sweep_progress import Pace as Left
-from ddjax.text.units import common_unit, format_bytes, format_duration
-from ddjax.training.stopwatch import Clock
+from ddjax.text import common_unit, format_bytes, format_duration
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 
@@ -355,7 +355,7 @@ def test_an_evaluation_leaves_the_time_left_on_the_line(process, monkeypatch):
     """If several processes share a terminal, only the first process draws a bar."""
     screen = terminal(monkeypatch)
     monkeypatch.setattr(jax, "process_index", lambda: process)
-    monkeypatch.setattr("ddjax.terminal.progress.summarize_evaluation", lambda evaluation: "accuracy 0.9")
+    monkeypatch.setattr("ddjax.api.terminal.progress.summarize_evaluation", lambda evaluation: "accuracy 0.9")
     bar = Bar(100, 0)
     bar.progress(Progress(0, 0.0, 9.0))
     bar.progress(Progress(1, 0.5, 9.0))
@@ -371,8 +371,8 @@ def test_an_evaluation_leaves_the_time_left_on_the_line(process, monkeypatch):
 
 
 def test_a_line_between_evaluations_names_the_round_of_its_score(monkeypatch, capsys):
-    monkeypatch.setattr("ddjax.terminal.progress._SAY_EVERY", -1)
-    monkeypatch.setattr("ddjax.terminal.progress.summarize_evaluation", lambda evaluation: "accuracy 0.1")
+    monkeypatch.setattr("ddjax.api.terminal.progress._SAY_EVERY", -1)
+    monkeypatch.setattr("ddjax.api.terminal.progress.summarize_evaluation", lambda evaluation: "accuracy 0.1")
     bar = Bar(100, 0)
     bar.evaluation(SimpleNamespace(round=0))
     for number in range(3):
@@ -384,8 +384,8 @@ def test_a_line_between_evaluations_names_the_round_of_its_score(monkeypatch, ca
 
 
 def test_a_log_with_progress_lines_ends_with_the_final_score(monkeypatch, capsys):
-    monkeypatch.setattr("ddjax.terminal.progress._SAY_EVERY", -1)
-    monkeypatch.setattr("ddjax.terminal.progress.summarize_evaluation", lambda latest: f"accuracy {latest.score}")
+    monkeypatch.setattr("ddjax.api.terminal.progress._SAY_EVERY", -1)
+    monkeypatch.setattr("ddjax.api.terminal.progress.summarize_evaluation", lambda latest: f"accuracy {latest.score}")
     bar = Bar(2, 0)
     bar.evaluation(SimpleNamespace(round=0, score=0.1))
     for number in range(3):
@@ -399,8 +399,8 @@ def test_a_long_wait_is_shown_until_it_ends(in_terminal, monkeypatch):
     screen, before = terminal(monkeypatch), set(threading.enumerate())
     screen.isatty = lambda: in_terminal
     monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
-    monkeypatch.setattr("ddjax.terminal.progress._SAY_EVERY", 0.001)
-    monkeypatch.setattr("ddjax.terminal.progress._SHORT_WAIT", 0.001)
+    monkeypatch.setattr("ddjax.api.terminal.progress._SAY_EVERY", 0.001)
+    monkeypatch.setattr("ddjax.api.terminal.progress._SHORT_WAIT", 0.001)
 
     def shows(text):
         return any(text in screen.getvalue() or time.sleep(0.01) for _ in range(3000))

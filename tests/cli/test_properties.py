@@ -22,10 +22,10 @@ from testlib.commands import call
 
 from ddjax import data
 from ddjax.cli.flags import parse_command_line
-from ddjax.descriptions.overview import data_lines
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.networks import build_topology
+from ddjax.runs.descriptions.overview import data_lines
 from ddjax.settings.parameters import setting_fields
 
 few = profile(max_examples=max(8, profile.default.max_examples // 8))

@@ -93,7 +93,7 @@ def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
 )
 def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
     monkeypatch.setattr(
-        "ddjax.training.single_run.build_experiment", lambda *arguments, **others: signal.raise_signal(number)
+        "ddjax.runs.single_run.build_experiment", lambda *arguments, **others: signal.raise_signal(number)
     )
     former = signal.signal(number, signal.default_int_handler)  # these tests may run under nohup
     try:
@@ -106,7 +106,7 @@ def test_each_signal_has_its_exit_code(tmp_path, monkeypatch, capsys, number):
 
 STUCK = """
 import signal, sys, time
-from ddjax.terminal import signals
+from ddjax.api.terminal import signals
 
 signals._LIMIT = 0.1
 with signals.handle_signals("stuck", ends=True), signals.defer_signals():

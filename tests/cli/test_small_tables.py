@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from testlib.commands import call, rows, summary
 
-from ddjax.figures import run_figures
+from ddjax.reports.figures import run_figures
 
 pytestmark = [pytest.mark.usefixtures("reused_programs"), pytest.mark.second_tier("integration")]
 

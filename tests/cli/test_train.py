@@ -14,8 +14,8 @@ from testlib.released_files import remove_checksums
 from ddjax.cli import train
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.figures import run_figures
-from ddjax.figures.network_figure import graph_figure, read_run
+from ddjax.reports.figures import run_figures
+from ddjax.reports.figures.network_figure import graph_figure, read_run
 
 pytestmark = pytest.mark.usefixtures("reused_programs")
 

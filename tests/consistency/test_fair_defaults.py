@@ -12,12 +12,12 @@ from testlib.tiny_runs import base_settings
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
-from ddjax.algorithms.async_distillation import _choose_rows
 from ddjax.algorithms.consensus.round import _draw_rows
 from ddjax.algorithms.consensus.rule import find_rule
 from ddjax.api.translation import read_keywords
 from ddjax.data.partitioning.partitions import dirichlet
 from ddjax.experiments import build
+from ddjax.extensions.algorithms.async_distillation import _choose_rows
 from ddjax.storage.migration.runs import upgrade_config
 from ddjax.storage.migration.sweeps import upgrade_plan
 from ddjax.studies.running import plan_study

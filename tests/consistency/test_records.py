@@ -17,10 +17,10 @@ from ddjax.api.translation import read_keywords
 from ddjax.backend.memo import Memo, share_results
 from ddjax.experiments import Settings, build
 from ddjax.experiments.construction import experiment, rules
+from ddjax.runs import single_run
 from ddjax.settings.record import DEFAULTS, REQUESTED, Origin
 from ddjax.sweeps.course import plan_from_command_line
 from ddjax.sweeps.plan import SweepSettings
-from ddjax.training import single_run
 
 ALL = [*ALGORITHMS.own]
 # Each makes further rules apply, in the algorithms that take it.

@@ -9,9 +9,9 @@ import pytest
 from testlib.commands import posix_only
 
 from ddjax.data import load_dataset
-from ddjax.data.readers.files import find_files
-from ddjax.data.readers.formats import detect_format
 from ddjax.errors import InputError
+from ddjax.extensions.readers.files import find_files
+from ddjax.extensions.readers.formats import detect_format
 
 HASH = "7c1e09ab52d34f6e8b0a41d2c6e5f738-0"
 # File → `split:device`, or `None` if it is skipped.

@@ -14,8 +14,8 @@ from ddjax import InputError, load_dataset
 from ddjax.data import ReadOptions
 from ddjax.data.new_examples import read_extra_test, read_new_examples, read_reference
 from ddjax.data.patterns import compile_pattern
-from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.transform import describe_unscaled
+from ddjax.extensions.media.images import decode_images
 
 CLASSES = "ant", "bee", "fly"
 TRAIN, TEST, ALL = range(18), range(18, 24), range(24)

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 from ddjax import load_dataset
-from ddjax.text.ordering import sort_names
+from ddjax.text import sort_names
 
 NAMES = [f"client_{n}" for n in range(12)]
 TABLE = pd.DataFrame({"x": np.arange(240.0) // 20, "label": ["a", "b"] * 120, "site": np.repeat(NAMES, 20)})

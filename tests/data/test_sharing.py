@@ -24,7 +24,7 @@ def draw_independently(labels, total, devices, rng, alpha):
 @pytest.fixture(params=["file", "user's partition", "built-in partition", "list of datasets", "oversampled pool"])
 def sharing(request, tmp_path, monkeypatch):
     """Return a function from the number of holders to a dataset and options with which devices share examples."""
-    monkeypatch.setitem(PARTITIONS._entries, "independent", PartitionEntry("independent", draw_independently))
+    monkeypatch.setitem(PARTITIONS._added, "independent", PartitionEntry("independent", draw_independently))
 
     def arrange(holders):
         (tmp_path / "split.json").write_text(json.dumps(PARTS[:holders]), "utf-8")

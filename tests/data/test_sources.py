@@ -13,9 +13,9 @@ from testlib.commands import posix_only
 
 import ddjax
 from ddjax.data import load_dataset
-from ddjax.data.preprocessing.audio import log_mel
 from ddjax.data.preprocessing.tokens import VOCABULARY, tokenize
 from ddjax.errors import InputError
+from ddjax.extensions.media.audio import log_mel
 
 RNG = np.random.default_rng(0)
 
@@ -75,7 +75,7 @@ def test_idx_files_without_a_test_set(tmp_path):
 
 @pytest.mark.parametrize("dtype", ["int16", "int32", "float32", "float64"])
 def test_idx_files_of_other_numbers(tmp_path, dtype):
-    from ddjax.data.readers.idx import read_idx
+    from ddjax.extensions.readers.idx import read_idx
 
     array = RNG.integers(-100, 100, (3, 4)).astype(dtype)
     (tmp_path / "a").write_bytes(idx(array))

@@ -16,11 +16,11 @@ from PIL import Image
 
 from ddjax.backend.memo import Memo, share_results
 from ddjax.data import load_dataset
-from ddjax.data.preprocessing.audio import log_mel
-from ddjax.data.readers.tfds.keys import _expand_groups
-from ddjax.data.readers.tfds.records import read_records
 from ddjax.errors import InputError
 from ddjax.experiments import build
+from ddjax.extensions.media.audio import log_mel
+from ddjax.extensions.readers.tfds.keys import _expand_groups
+from ddjax.extensions.readers.tfds.records import read_records
 
 tfds = pytest.importorskip("tensorflow_datasets")
 FORMAT = "array_record" if importlib.util.find_spec("array_record") else "parquet"
@@ -271,7 +271,7 @@ def test_tasks_that_start_together_prepare_a_dataset_once(tmp_path, capsys):
 def test_the_seeds_of_a_sweep_share_one_reading(folder, monkeypatch):
     with share_results(Memo(1e9)):
         first = load(folder, "single")
-        monkeypatch.setattr("ddjax.data.readers.tfds.decoding.read_records", None)
+        monkeypatch.setattr("ddjax.extensions.readers.tfds.decoding.read_records", None)
         second = load(folder, "single", seed=1)
     in_order([*first.x_train, *first.x_test], [*second.x_train, *second.x_test])
 

@@ -26,7 +26,7 @@ _, GPUS, ARRAY, STATUS, LONG_RUN, _, POD = blocks(ROOT / "docs/clusters.md", "ba
 # While the file `slow` exists, a run takes minutes, and leaves a file that names its process.
 SLOW = """
 import os, pathlib, time
-from ddjax.simulation import batch_runner, runner
+from ddjax.simulation import runner
 
 def adapt_pace(rounds, seconds, block):
     if not os.path.exists("slow"):
@@ -36,7 +36,7 @@ def adapt_pace(rounds, seconds, block):
     time.sleep(0.5)
     return 1
 
-batch_runner.adapt_pace = runner.adapt_pace = adapt_pace
+runner.adapt_pace = adapt_pace
 """
 RUN = "--dataset=synthetic_classification --models=linear --rounds=400 --eval_every=100 --host_devices=1"
 RUN += " --include=slow.py"

@@ -14,10 +14,10 @@ from testlib.samples import sample
 
 import ddjax
 from ddjax.algorithms import ALGORITHMS
-from ddjax.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.cli.flags import parse_command_line
 from ddjax.data import PARTITIONS
 from ddjax.experiments.construction.profiles import PROFILES
+from ddjax.extensions.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.mixing import ATTACKS, COMPRESSORS, MIXERS
 from ddjax.models import MODELS
 from ddjax.networks import TOPOLOGIES

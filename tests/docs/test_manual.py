@@ -29,7 +29,6 @@ from testlib.manual import (
 )
 
 import ddjax
-from ddjax.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.cli import new
 from ddjax.cli.advise import advice_fields
 from ddjax.cli.features import FeatureSettings
@@ -37,6 +36,7 @@ from ddjax.cli.flags import included_files, parse_command_line
 from ddjax.cli.plots import PlotSettings
 from ddjax.cli.predict import PredictSettings
 from ddjax.cli.report import ReportSettings
+from ddjax.extensions.benchmarks.settings import BenchmarkSettings, benchmark_fields, expand_cases
 from ddjax.settings.checks import check_settings
 from ddjax.settings.extensions import include_files
 from ddjax.settings.parameters import setting_fields

@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 from PIL import Image
 
-from ddjax.figures.confusion_figure import render_confusion_matrix
+from ddjax.reports.figures.confusion_figure import render_confusion_matrix
 
 
 @pytest.mark.parametrize("names", [[*"0123456789"], ["cat", "a class with a very long name"]])

@@ -16,11 +16,13 @@ from ddjax.cli import plots
 from ddjax.errors import InputError
 from ddjax.experiments import build
 from ddjax.experiments.construction.rules import Sources
-from ddjax.figures import line_figure, run_figures
-from ddjax.figures.figure_style import COLORS
-from ddjax.figures.layouts import graph_layout
-from ddjax.figures.looks import choose_looks
-from ddjax.figures.network_figure import (
+from ddjax.networks.graphs import ring, torus
+from ddjax.reports import networks
+from ddjax.reports.figures import line_figure, run_figures
+from ddjax.reports.figures.figure_style import COLORS
+from ddjax.reports.figures.layouts import graph_layout
+from ddjax.reports.figures.looks import choose_looks
+from ddjax.reports.figures.network_figure import (
     Links,
     NetworkRecord,
     graph_figure,
@@ -28,8 +30,6 @@ from ddjax.figures.network_figure import (
     pick_rounds_to_draw,
     read_run,
 )
-from ddjax.networks.graphs import ring, torus
-from ddjax.reports import networks
 from ddjax.settings.record import mark_given
 from ddjax.storage import files, run_folder
 from ddjax.storage.resuming import decide_or_resume

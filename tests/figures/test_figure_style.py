@@ -5,7 +5,7 @@ import warnings
 
 import pytest
 
-from ddjax.figures import figure_style
+from ddjax.reports.figures import figure_style
 
 
 @pytest.mark.parametrize(("fonts", "lines"), [((), 1), (("STIXNonUnicode",), 0)])

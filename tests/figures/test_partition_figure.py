@@ -10,7 +10,7 @@ from testlib.commands import FAST, call, one_line
 
 from ddjax.cli import plots
 from ddjax.data.partitioning.partitions import describe_partition
-from ddjax.figures.partition_figure import draw_partition, render_partition
+from ddjax.reports.figures.partition_figure import draw_partition, render_partition
 
 SIZES = [10, 25, 5, 40]
 

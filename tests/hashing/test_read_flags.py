@@ -7,9 +7,9 @@ import pytest
 from absl import flags
 
 import ddjax
-from ddjax.changes.traces import trace_users_code
+from ddjax.backend.hashing.read_flags import find_read_flags
 from ddjax.experiments import build
-from ddjax.hashing.read_flags import find_read_flags
+from ddjax.storage.changes.traces import trace_users_code
 
 SMALL = {"dataset": "synthetic_classification", "models": "linear", "devices": 2, "rounds": 2}
 

@@ -8,10 +8,10 @@ from testlib.commands import call, rows, settings
 
 import ddjax
 from ddjax.data import Dataset
-from ddjax.descriptions.overview import data_lines
 from ddjax.experiments import build
 from ddjax.learning import tasks
 from ddjax.models import build_model
+from ddjax.runs.descriptions.overview import data_lines
 
 COLUMNS, WEIGHT = 6, 1.0
 VIEWS = (slice(0, 3), slice(3, 6))

@@ -9,9 +9,9 @@ import pytest
 from testlib.small import close, compressor, jit, one_round
 
 import ddjax
+from ddjax.backend.hashing.identity import identify
 from ddjax.experiments import build
 from ddjax.experiments.weaknesses import describe_weaknesses
-from ddjax.hashing.identity import identify
 from ddjax.mixing import COMPRESSORS, Compressor, compression
 from ddjax.mixing.base import compress_messages, compressed_bytes, compute_variance
 from ddjax.mixing.compression import require_contraction

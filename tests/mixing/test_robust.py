@@ -12,12 +12,12 @@ from testlib.small import compressor, jit, matrix_of, one_round
 import ddjax
 from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
-from ddjax.figures.network_figure import graph_figure, read_run
 from ddjax.mixing import ATTACKS, MIXERS
 from ddjax.mixing.byzantine import adapt_to_soft_decisions, apply_attack, with_byzantine
 from ddjax.mixing.server import make_server_receiver
 from ddjax.mixing.trimmed_mean import coordinate_trimmed_mean
 from ddjax.networks import build_topology
+from ddjax.reports.figures.network_figure import graph_figure, read_run
 
 DEVICES = 7
 

@@ -105,7 +105,7 @@ def nested():
     ("make", "shape", "adapters"), [(Awkward, (4, 4), 15), (Classifier, (7,), 1), (nested, (4,), 2)]
 )
 def test_every_adapter_learns_and_merges_into_the_plain_network(make, shape, adapters):
-    from ddjax.models.pytorch.state_dict import complete_state_dict
+    from ddjax.extensions.pytorch.state_dict import complete_state_dict
 
     tokens, rng = make is Classifier, np.random.default_rng(1)
     learner = supervised_learner(build_model(make, shape, 3, tokens=tokens, adapters="lora:3"), optax.sgd(1.0))

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import ddjax
-from ddjax.data.preprocessing.pretrained import FeatureExtractor
-from ddjax.models.hub import Pretrained
+from ddjax.data.encoder_records import FeatureExtractor
+from ddjax.extensions.pretrained.hub import Pretrained
 
 torch = pytest.importorskip("torch")
 tokenizers = pytest.importorskip("tokenizers")

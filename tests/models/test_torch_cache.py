@@ -12,8 +12,8 @@ from ddjax.models.parameters import by_name
 torch = pytest.importorskip("torch")
 nn, F = torch.nn, torch.nn.functional
 
-from ddjax.models.pytorch import export  # noqa: E402
-from ddjax.models.pytorch.fingerprint import fingerprint_module  # noqa: E402
+from ddjax.extensions.pytorch import export  # noqa: E402
+from ddjax.extensions.pytorch.fingerprint import fingerprint_module  # noqa: E402
 
 OPTIONS = {}  # stands for anything outside a module, such as the environment or a file
 

@@ -7,10 +7,10 @@ import pytest
 from flax import nnx
 
 from ddjax.errors import InputError
+from ddjax.extensions.pytorch.values import OPERATIONS, to_torch_order
 from ddjax.models import MODELS, build_model
 from ddjax.models.modules import module_entry
 from ddjax.models.parameters import by_name
-from ddjax.models.pytorch.values import OPERATIONS, to_torch_order
 from ddjax.settings.extensions import include_files
 
 torch = pytest.importorskip("torch")

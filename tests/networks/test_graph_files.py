@@ -398,7 +398,7 @@ def test_a_fault_of_a_graph_file_is_named(message):
 
 @pytest.mark.usefixtures("in_folder")
 def test_the_limit_on_a_graph_file_holds_after_decompression(monkeypatch):
-    monkeypatch.setattr("ddjax.networks.graph_files._MOST_BYTES", 1000)
+    monkeypatch.setattr("ddjax.extensions.graph_files.graphs._MOST_BYTES", 1000)
     Path("graph.gz").write_bytes(gzip.compress(b"0 1\n" * 1000))
     with pytest.raises(InputError, match="is larger than"):
         load("graph:graph.gz")

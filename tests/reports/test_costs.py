@@ -7,7 +7,7 @@ from testlib.released_files import copied
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
-from ddjax.figures import run_figures
+from ddjax.reports.figures import run_figures
 from ddjax.storage.costs import recompute_simulated_costs
 
 

@@ -11,7 +11,7 @@ from testlib.made_up_sweep import call, make_sweep
 import ddjax
 from ddjax.data.partitioning.index_files import read_index_file
 from ddjax.errors import InputError, unknown_name_error
-from ddjax.figures.looks import assign_looks
+from ddjax.reports.figures.looks import assign_looks
 
 # Algorithm, label, local steps, steps that a device takes in a round, and its gain of accuracy per round.
 ROWS = [("mine", "", 1, 0, 0.08), ("dsgd", "lr=short", 2, 2, 0.04), ("dsgd", "Long", 6, 6, 0.06)]

@@ -17,7 +17,7 @@ from testlib.made_up_sweep import make_sweep
 import ddjax
 from ddjax.cli import plots
 from ddjax.errors import InputError
-from ddjax.figures.looks import choose_looks
+from ddjax.reports.figures.looks import choose_looks
 from ddjax.reports.measures import report_measures
 
 ROUNDS = (0, 10, 20)

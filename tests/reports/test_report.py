@@ -16,8 +16,8 @@ from testlib.commands import one_line
 from testlib.made_up_sweep import CURVES, DIVERGED, FAILED, SIZES, accuracy, call, list_panels, make_sweep, summed_up
 
 from ddjax.errors import InputError
-from ddjax.figures import line_figure
 from ddjax.reports import alone, curves, notes, read, tables
+from ddjax.reports.figures import line_figure
 from ddjax.settings.record import Record
 from ddjax.theory.rates import confidence_interval
 from ddjax.version import REVISION

@@ -66,7 +66,7 @@ def forget():
     """Leave the process as it was before the file was included."""
     for registered in (ADDED_SETTINGS, extensions._included):
         registered.clear()
-    del ALGORITHMS._entries["pulled"], MIXERS._entries["hopping"]
+    del ALGORITHMS._added["pulled"], MIXERS._added["hopping"]
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import pytest
 from sklearn import metrics
 
 from ddjax.errors import InputError
-from ddjax.experiments.after_training.decisions import confusion_counts, f1_macro, roc_auc
-from ddjax.figures.confusion_figure import render_confusion_matrix
+from ddjax.extensions.measurements.decisions import confusion_counts, f1_macro, roc_auc
+from ddjax.reports.figures.confusion_figure import render_confusion_matrix
 from ddjax.settings.measurements import MEASUREMENTS
 from ddjax.simulation.metrics import Measures, additional_scores, class_weights
 

@@ -187,7 +187,7 @@ def test_two_processes_autotune_together(tmp_path, port):
 
 EVALUATION = """
 import jax, numpy as np, optax, ddjax
-from ddjax.benchmarks.compiled import COLLECTIVES, HloModule
+from ddjax.extensions.benchmarks.compiled import COLLECTIVES, HloModule
 from ddjax.models import build_model
 from ddjax.simulation import blocks
 from testlib.small import small_problem

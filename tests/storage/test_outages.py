@@ -29,7 +29,7 @@ import ddjax
 from ddjax.backend import remote, retries
 from ddjax.cli import status
 from ddjax.reports.read import read_results
-from ddjax.simulation import batch_runner, runner
+from ddjax.simulation import runner
 from ddjax.storage import mirror
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("reused_programs")]
@@ -45,8 +45,7 @@ SMALL |= {"eval_every": 2, "verbose": False}
 
 @pytest.fixture(autouse=True)
 def bucket(tmp_path, monkeypatch):
-    for module in (runner, batch_runner):
-        monkeypatch.setattr(module, "adapt_pace", lambda rounds, seconds, block: 1)
+    monkeypatch.setattr(runner, "adapt_pace", lambda rounds, seconds, block: 1)
     monkeypatch.setattr("ddjax.sweeps.frontier.draw_frontier", lambda results, metric, is_sampled: {})
     return Bucket(monkeypatch, tmp_path)
 

@@ -11,7 +11,7 @@ from testlib.released_files import copied, unpacked
 from ddjax import load_run
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.figures import run_figures
+from ddjax.reports.figures import run_figures
 from ddjax.settings.measurements import MEASUREMENTS, Measurement
 from ddjax.storage import records
 from ddjax.storage.resuming import check_data

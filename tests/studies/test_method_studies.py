@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import ddjax
-from ddjax.figures.figure_style import Figure, set_log_ticks
+from ddjax.reports.figures.figure_style import Figure, set_log_ticks
 from ddjax.settings.titles import legend_title
 
 pytestmark = pytest.mark.usefixtures("sketched")

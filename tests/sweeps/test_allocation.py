@@ -6,9 +6,9 @@ import sys
 import pytest
 from testlib.commands import posix_only
 
+from ddjax.api.terminal.sweep_progress import Pace
 from ddjax.sweeps.allocation import Allocation, Layout, Workload, allocate_accelerators, queue_workload
 from ddjax.sweeps.schedule import BatchQueue, replay_schedule
-from ddjax.terminal.sweep_progress import Pace
 
 CORES, GPUS = Layout(), Layout(are_cores=False)
 LAYOUTS = {"cpu": CORES, "gpu": GPUS, "tpu": Layout(are_cores=False, has_subsets=False)}

@@ -15,6 +15,7 @@ from testlib.tiny_runs import base_settings
 from testlib.variations import find_difference
 
 import ddjax
+from ddjax.api.terminal.sweep_progress import Pace
 from ddjax.backend.memo import Memo, ObjectKey, share_results
 from ddjax.backend.plan import make_plan
 from ddjax.data import sharing
@@ -22,7 +23,6 @@ from ddjax.experiments import build
 from ddjax.simulation.batch import Batch
 from ddjax.sweeps.batches import divide_into_batches
 from ddjax.sweeps.estimates import Estimate
-from ddjax.terminal.sweep_progress import Pace
 
 TINY = ["--algorithm=dsgd", "--devices=4", "--models=linear", "--rounds=7", "--eval_every=3", "--clock=phones:1"]
 GRID = [*TINY, "--learning_rate=0.1,1e9,0.3,0.02", "--seeds=2", "--message_loss=0.3"]

@@ -21,11 +21,11 @@ from testlib.commands import sweep as call
 from testlib.records import plain_record
 
 import ddjax
+from ddjax.api.terminal.sweep_progress import Display
 from ddjax.errors import InputError
 from ddjax.storage import records
 from ddjax.sweeps import cluster, pool, worker
 from ddjax.sweeps.cells import failed_outcome
-from ddjax.terminal.sweep_progress import Display
 
 pytestmark = pytest.mark.usefixtures("sketched", "reused_programs")
 

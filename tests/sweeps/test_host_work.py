@@ -53,7 +53,7 @@ def test_shared_programs_give_the_results_of_a_single_run(algorithm):
 
 @pytest.mark.second_tier("integration")
 def test_a_batch_calls_no_program_per_run_and_evaluation(compiled, monkeypatch):
-    monkeypatch.setattr("ddjax.simulation.batch_runner.adapt_pace", lambda rounds, seconds, block: 100)
+    monkeypatch.setattr("ddjax.simulation.runner.adapt_pace", lambda rounds, seconds, block: 100)
     settings = TINY | {"seeds": 3, "learning_rate": [0.1, 0.2], "rounds": 20, "eval_every": 1, "runs_at_once": 6}
     with mock.patch.object(Program, "__call__", autospec=True, side_effect=Program.__call__) as call:
         assert len(ddjax.sweep(**settings)) == 6 * 21

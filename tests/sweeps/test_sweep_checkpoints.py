@@ -21,7 +21,7 @@ import ddjax
 from ddjax.cli import status
 from ddjax.errors import InputError
 from ddjax.experiments.runner import Run
-from ddjax.simulation import Checkpoints, batch_runner, checkpoint, runner
+from ddjax.simulation import Checkpoints, checkpoint, runner
 from ddjax.simulation.batch import Batch
 from ddjax.sweeps import checkpoints, pool
 
@@ -35,8 +35,7 @@ BATCHES = [*TINY, "--learning_rate=0.1,1e9,0.3,0.02,0.05", "--message_loss=0.3",
 
 @pytest.fixture(autouse=True)
 def _pausing_after_each_round(monkeypatch):
-    for module in (runner, batch_runner):
-        monkeypatch.setattr(module, "adapt_pace", lambda rounds, seconds, block: 1)
+    monkeypatch.setattr(runner, "adapt_pace", lambda rounds, seconds, block: 1)
 
 
 def read_results(folder):

@@ -16,8 +16,8 @@ from ddjax.backend import sharding
 from ddjax.backend.exchange import put_rows, take_rows
 from ddjax.backend.hardware import HARDWARE
 from ddjax.backend.plan import ExecutionPlan
-from ddjax.benchmarks.compiled import COLLECTIVES, HloModule, array_bytes
 from ddjax.experiments import build
+from ddjax.extensions.benchmarks.compiled import COLLECTIVES, HloModule, array_bytes
 from testlib.hardware import ROWS
 from testlib.scaling_cases import parse_case
 

@@ -10,10 +10,10 @@ import os
 import signal
 import sys
 
+from ddjax.api.terminal import progress
 from ddjax.cli import train
+from ddjax.runs import single_run as training
 from ddjax.storage.run_folder import RunFolder
-from ddjax.terminal import progress
-from ddjax.training import single_run as training
 
 gc.freeze()  # as the command does after its imports
 draw, build, add = training._draw, training.build_experiment, RunFolder.add

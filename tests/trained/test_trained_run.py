@@ -13,7 +13,7 @@ from ddjax.cli import predict
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError
 from ddjax.experiments import build
-from ddjax.models import conversion
+from ddjax.extensions.pytorch import conversion
 from ddjax.storage.model_files import select_models
 
 pytestmark = pytest.mark.usefixtures("reused_programs")

@@ -15,8 +15,6 @@ import numpy as np
 from ddjax.algorithms.consensus.gathering import SentArray, deliver
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, _Lesson, _make_error, init_tables
 from ddjax.algorithms.consensus.rule import ConsensusRule
-from ddjax.algorithms.messages.dataflow import Dataflow, Role, trace_dry_run
-from ddjax.algorithms.messages.private_values import check_private_values
 from ddjax.backend.eager import infer_shapes, is_eager
 from ddjax.backend.mistakes import restore_rank_promotion
 from ddjax.backend.unstable import open_program
@@ -24,7 +22,6 @@ from ddjax.errors import InputError
 from ddjax.learning import CLASSIFICATION, Population, infer_task
 from ddjax.mixing.server import server_mean
 from ddjax.networks import Faulty, NetworkRound
-from ddjax.networks.faults import can_miss_server
 from ddjax.types import Problem, working_dtype
 
 _PROBED_ROUNDS = 50  # in which a rule's tables can settle
@@ -56,7 +53,7 @@ class RuleOutline:
     epochs: int = 0
 
 
-class _DryRun(ConsensusOperations):
+class DryRun(ConsensusOperations):
     """Operations of devices that keep their soft `decisions` and `logits`, and whose messages arrive exactly."""
 
     def __init__(
@@ -102,51 +99,6 @@ class _DryRun(ConsensusOperations):
         return product(message) / product(jnp.ones_like(message[:, :1, :1]))  # the rows of push-sum have other sums
 
 
-class _MarkedRun(_DryRun):
-    """Operations that mark the `flow` of their arrays; see `DryRuns.check_dataflow` for the arguments."""
-
-    def __init__(self, plain: _DryRun, flow: Dataflow, is_exact: bool, agrees: bool, may_miss: bool):
-        outputs = flow.stand_in("local", (plain._decisions, plain._logits))
-        super().__init__(plain._rule, outputs, plain._network, plain._is_central)
-        self._flow = flow
-        self._is_exact = is_exact
-        self._agrees = agrees and not may_miss
-        self._may_miss = may_miss
-
-    def _train(self, lesson: _Lesson) -> jax.Array:
-        self._distill(lesson)
-        return self._decisions
-
-    def _distill(self, lesson: _Lesson) -> None:
-        self._flow.mark("needed", (lesson.targets, lesson.weights))
-        if lesson.loss:  # which may close over arrays
-            self._flow.mark("consulted", self._flow.try_loss(lesson.loss, *2 * [lesson.targets[0]]))
-
-    def _mix(self, message: jax.Array, when: jax.Array | None) -> jax.Array:
-        self._flow.mark("needed", (message, None if when is None else jnp.broadcast_to(when, self._shape[:1])))
-        mixed = self._flow.stand_in(None if self._agrees else "local", message)
-        return mixed if when is None else jnp.where(when, mixed, message)
-
-    def _gather(self, message: jax.Array, send: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-        self._flow.mark("needed", (message, send))
-        if self._is_central:
-            self._flow.mark_received(message if self._is_exact else None, send)
-        values, weights = super()._gather(message, send)
-        role: Role = "uploaded" if self._is_central else "local"
-        has_own_rows = self._arrays[-1].rows == "own"
-        return self._flow.stand_in(role, values), self._flow.stand_in(role if has_own_rows else None, weights)
-
-    def answer(self, x: jax.Array, mask: Any = None) -> jax.Array:
-        received = super().answer(x, mask)
-        self._flow.mark("served", x)
-        has_own_mask = np.ndim(self._add_last_axis(mask)) == 3 and len(mask) > 1
-        received_by_all = x if self._is_exact and not has_own_mask else None, mask
-        self._flow.mark("sent", received_by_all)
-        self._flow.mark("told", received_by_all)
-        is_personal = len(x) > 1 or has_own_mask or self._may_miss
-        return self._flow.stand_in("delivered" if is_personal else None, received)
-
-
 def list_operations(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> list[str] | None:
     """Return what a rule calls on made-up data, before the run's data are known; `None` if it fails on these."""
     net = _try_rule(rule, parameters, is_central)
@@ -159,7 +111,7 @@ def list_sent_arrays(rule: ConsensusRule, parameters: Mapping[str, Any], is_cent
     return net._arrays if net else None
 
 
-def _try_rule(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> _DryRun | None:
+def _try_rule(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bool) -> DryRun | None:
     finished = []
 
     def run() -> None:
@@ -169,7 +121,7 @@ def _try_rule(rule: ConsensusRule, parameters: Mapping[str, Any], is_central: bo
         problem: Any = types.SimpleNamespace(x=x, y=y, reference=x, protection=None)
         problem.private_indices = jnp.zeros((4, 4), int)
         problem.private_counts = y[:4]
-        net = _DryRun(rule, (outputs, outputs), None, is_central)
+        net = DryRun(rule, (outputs, outputs), None, is_central)
         net._apply(parameters, init_tables(rule, parameters, outputs, problem), y[0], jnp.zeros((16, 1), bool))
         finished.append(net)
 
@@ -189,12 +141,12 @@ class DryRuns:
 
     def outline(self, parameters: Mapping[str, Any], problem: Problem) -> RuleOutline:
         """Trace the rule; raise `InputError` for a mistake in it."""
-        traced: list[_DryRun] = []
+        traced: list[DryRun] = []
 
         def run(problem: Problem) -> None:
-            net = self._make_operations(problem, 0, mix=lambda message: message)
+            net = self.make_operations(problem, 0, mix=lambda message: message)
             with restore_rank_promotion(self.rule.function):
-                rows = self._init_rows(parameters, problem)
+                rows = self.init_rows(parameters, problem)
                 net._apply(parameters, rows, jnp.zeros((), jnp.int32), jnp.zeros((self.count, 1), bool))
             traced.append(net)
 
@@ -222,33 +174,6 @@ class DryRuns:
             trains_on_targets="train" in calls,
             epochs=sum(lesson.epochs for lesson in net._lessons),
         )
-
-    def check_dataflow(self, parameters: Mapping[str, Any], problem: Problem, is_exact: bool, agrees: bool) -> None:
-        """Raise `InputError` if the rule lets anything travel without a message.
-
-        `is_exact` says whether messages arrive as they were sent, and `agrees` whether `net.mix` gives all devices the
-        same result.
-        """
-        flow = Dataflow()
-        arrays: list[SentArray] = []
-
-        def run(problem: Problem) -> None:
-            problem = flow.mark_data(problem)
-            net = _MarkedRun(
-                self._make_operations(problem, 0), flow, is_exact, agrees, can_miss_server(problem.network)
-            )
-            rows = jax.tree.map(jnp.copy, self._init_rows(parameters, problem))
-            round, seen = flow.stand_in(None, (jnp.int32(0), jnp.zeros((self.count, 1), bool)))
-            changes = net._apply(parameters, rows, round, seen)
-            flow.feed_back(changes, {name: rows[name] for name in changes})
-            arrays.extend(net._arrays)
-
-        program, _ = trace_dry_run(run, problem)
-        if program and self.population.size > 1:
-            graph = flow.read(program)
-            check_private_values(graph, self.population.size, "net.mix or net.gather")
-            if any(array.is_answer for array in arrays):  # otherwise, a reply is counted
-                graph.check_server_values("net.answer")
 
     def describe_invalid_targets(self, parameters: Mapping[str, Any], problem: Problem, rounds: int = 0) -> str:
         """Say what is wrong with the targets or the weights that the rule makes of fixed soft decisions, if anything.
@@ -281,7 +206,7 @@ class DryRuns:
         """Return the targets `[N, R, K]` of a round that draws all examples, given the soft `decisions` on them."""
         logits = self.population.outputs(state.devices, problem.reference[:])
         network = problem.network.at_round(jax.random.key(0), state.round)
-        net = _DryRun(self.rule, (decisions, logits), network, self.is_central, mix)
+        net = DryRun(self.rule, (decisions, logits), network, self.is_central, mix)
         net._apply(parameters, state.tables, state.round, state.mark_seen(slice(None), decisions.shape[1]))
         if "train" not in net._calls or "distill" in net._calls:
             raise InputError(f"a study measures only the loss of net.train(targets), so it cannot use {self.rule.name}")
@@ -291,22 +216,23 @@ class DryRuns:
         """Return the results of `_summarize_lesson` in these `rounds`, for each call that takes targets."""
 
         def run_round(rows: Tables, round: jax.Array) -> tuple[Tables, list[tuple]]:
-            net = self._make_operations(problem, round)
+            net = self.make_operations(problem, round)
             changes = net._apply(parameters, rows, round, jnp.full((self.count, 1), round > 0))
             return rows | changes, [*map(_summarize_lesson, net._lessons)]
 
-        return jax.lax.scan(run_round, self._init_rows(parameters, problem), jnp.asarray(rounds))[1]
+        return jax.lax.scan(run_round, self.init_rows(parameters, problem), jnp.asarray(rounds))[1]
 
-    def _make_operations(self, problem: Problem, round: Any, mix: Callable | None = None) -> _DryRun:
+    def make_operations(self, problem: Problem, round: Any, mix: Callable | None = None) -> DryRun:
         """Return operations whose soft decisions range from uniform to confident over the examples."""
         shape = self.population.size, self.count, self.population.outputs_count(problem)
         scales = jnp.linspace(0, 4, self.count, dtype=working_dtype())[:, None]
         logits = scales * jax.random.normal(jax.random.key(0), shape, working_dtype())
         faultless = problem.network.inner if isinstance(problem.network, Faulty) else problem.network
         network = faultless.at_round(jax.random.fold_in(jax.random.key(0), round), jnp.asarray(round))
-        return _DryRun(self.rule, (jax.nn.softmax(logits), logits), network, self.is_central, mix)
+        return DryRun(self.rule, (jax.nn.softmax(logits), logits), network, self.is_central, mix)
 
-    def _init_rows(self, parameters: Mapping[str, Any], problem: Problem) -> Tables:
+    def init_rows(self, parameters: Mapping[str, Any], problem: Problem) -> Tables:
+        """Return the first rows of the rule's initial tables, as many as a round has."""
         shape = self.population.size, problem.reference.shape[0], self.population.outputs_count(problem)
         tables = init_tables(self.rule, parameters, jnp.ones(shape, working_dtype()) / shape[-1], problem)
         return {name: table[:, : self.count] for name, table in tables.items()}

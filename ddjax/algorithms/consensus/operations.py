@@ -16,8 +16,8 @@ import numpy as np
 
 from ddjax.algorithms.consensus.gathering import SentArray
 from ddjax.algorithms.consensus.rule import DATA, ConsensusRule, call_with_parameters
-from ddjax.algorithms.messages.ledger import TraceGuard
-from ddjax.algorithms.messages.variables import Variables, check_changes
+from ddjax.algorithms.ledger import TraceGuard
+from ddjax.algorithms.variables import Variables, check_changes
 from ddjax.backend.mistakes import locate_function
 from ddjax.errors import InputError
 from ddjax.stacked import expand_like
@@ -236,9 +236,12 @@ class ConsensusOperations:
 
     def _apply(self, parameters: Mapping[str, Any], rows: Tables, round: jax.Array, seen: Any) -> Tables:
         """Call the rule on the round's `rows` of its tables, and return the rows that it changes."""
-        rule = self._rule
         s = Variables(rows | {"round": round, "seen": seen})
-        changes = call_with_parameters(rule.function, parameters, s, self)
+        return self._accept_changes(self._rule.bind(parameters)(s, self), s, rows)
+
+    def _accept_changes(self, changes: Any, s: Variables, rows: Tables) -> Tables:
+        """Check what a call of the rule with the state `s` has done, and return the `rows` that it changes."""
+        rule = self._rule
         if (count := self._calls.count("train") + self._calls.count("train_privately")) != 1:
             raise _make_error(rule, f"a rule must call net.train once, not {count} times")
         self._reads_seen = "seen" in s._read_names

@@ -1,4 +1,19 @@
-"""The execution of a consensus rule in a round of `distillation`."""
+"""A round of `distillation`: the built-in consensus rules, the draw of the reference minibatch, and their execution.
+
+The paper's round is the rule `gradient`. In the symbols of the manual, it has four parts:
+
+1. All devices draw the same `b` reference examples `B`; see `_draw_rows`.
+2. Device `n` has the loss `L_n = private loss + ρ D(s_n(B), z_n(B))`; see `learning/objective.py`.
+3. `net.train` takes the step `θ_n ← θ_n − η ∇L_n`; see `_take_step` in `learning/population.py`.
+4. `net.mix` computes the product `W z`; see `mixing/average.py`.
+
+With `gradient` and `tracking`, the soft decisions that devices mix come from the forward pass of the training step, so
+they are one optimizer step old. A second forward pass would make each round more expensive, and the stationary points
+are the same.
+
+The rule `tracking` uses the adapt-then-combine order. This order learns better than the reverse, and the mean of the
+estimates is the same in both.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -11,9 +26,11 @@ import numpy as np
 from ddjax.algorithms.consensus.channel import Channel
 from ddjax.algorithms.consensus.gathering import SentArray, count_messages, deliver, encode_rows
 from ddjax.algorithms.consensus.operations import ConsensusOperations, Tables, _Lesson
-from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters
+from ddjax.algorithms.consensus.rule import ConsensusRule, call_with_parameters, make_rule
 from ddjax.algorithms.consensus.state import State
 from ddjax.algorithms.parameter_exchange import merge_traffic
+from ddjax.algorithms.registry import CONSENSUS
+from ddjax.algorithms.variables import Variables
 from ddjax.backend import sharding
 from ddjax.backend.plan import current_plan
 from ddjax.errors import InputError
@@ -30,14 +47,60 @@ from ddjax.learning.teaching import (
     weigh_targets,
 )
 from ddjax.mixing.byzantine import apply_attack
+from ddjax.mixing.checks import largest_step_size
+from ddjax.networks import Network
 from ddjax.networks.faults import check_no_training_rates
+from ddjax.networks.spectrum import gershgorin_step_size
 from ddjax.stacked import select_devices
-from ddjax.types import INVALID_TARGETS, Info, Problem, Traffic
+from ddjax.types import INVALID_TARGETS, Info, Mixer, Problem, Traffic
 
 _CHECKED_DRAWS = 100
 _LEAST_FALSE_PROBABILITY = 1e-6  # which keeps the logits of a forged one-hot vector finite
 # Beyond these sizes, numbers have exploded: the target for a probability, and a table relative to the soft decisions.
 _LARGEST_TARGET, _LARGEST_ENTRY = 1e3, 1e9
+
+
+def gradient(state: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
+    """Apply the paper's rule, `z_n ← Σ_m W[n, m] z_m + ζ (s_n − z_n)`."""
+    zeta = consensus_step_size
+    s = net.train(targets=state.z, mask=state.seen)
+    z, s = _start_estimates(state, net, s)
+    return {"z": net.mix(z) + zeta * (s - z)}
+
+
+def _step_then_mix(state: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
+    """Apply `z ← mix(z + ζ (s − z))`, which stays within the range of the soft decisions if the mixer does."""
+    zeta = consensus_step_size
+    s = net.train(targets=state.z, mask=state.seen)
+    z, s = _start_estimates(state, net, s)
+    return {"z": net.mix(z + zeta * (s - z))}
+
+
+def _start_estimates(state: Any, net: ConsensusOperations, s: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Return the estimates, which start at a device's first soft decisions, and the soft decisions that count."""
+    s = jnp.where(net.known, s, state.z)  # a device only relays the estimates of examples that it lacks
+    return jnp.where(state.seen, state.z, s), s
+
+
+def tracking(state: Any, net: ConsensusOperations) -> Tables:
+    """Apply `z_n ← Σ_m W[n, m] (z_m + s_m − s_m^prev)`."""
+    s = net.train(state.z)
+    holders = jnp.maximum(net.known.sum(0), 1)
+    weight = net.known * (len(net.known) / holders)
+    return {"z": net.mix(state.z + weight * (s - state.previous)), "previous": s}
+
+
+def fresh_tracking(state: Any, net: ConsensusOperations) -> Tables:
+    """Train on `z_n = Σ_m W[n, m] (s_m + c_m)`, and keep `c_n ← z_n − s_n`."""
+    s = net.predict()
+    targets = net.mix(s + state.c)
+    net.train(targets)
+    return {"c": targets - s}
+
+
+def neighbors(state: Any, net: ConsensusOperations) -> None:
+    """Train on `Σ_m W[n, m] s_m`."""
+    net.train(net.mix(net.predict()))
 
 
 class Round(ConsensusOperations):
@@ -63,8 +126,15 @@ class Round(ConsensusOperations):
         self._keys = keys
         self._state = state
         self._problem = problem
-        size = problem.reference.shape[0]
-        self._rows = _draw_rows(rule, parameters, size, count, keys.reference, state.round, draws_per_example)
+        self._rows = _draw_rows(
+            rule,
+            parameters,
+            size=problem.reference.shape[0],
+            count=count,
+            key=keys.reference,
+            round=state.round,
+            draws_per_example=draws_per_example,
+        )
         self._reference = augment_reference(population, keys.reference, problem.reference[self._rows])
         self._network = problem.network.at_round(keys.graph, state.round)
         if problem.known is not None:
@@ -83,7 +153,9 @@ class Round(ConsensusOperations):
         tables = self._state.tables
         rows = {name: self._read_rows(table) for name, table in tables.items()}
         seen = self._state.mark_seen(self._rows, self._shape[1])
-        changes = self._apply(self._parameters, rows, self._state.round, seen)
+        s = Variables(rows | {"round": self._state.round, "seen": seen})
+        apply_rule = self._rule.bind(self._parameters)
+        changes = self._accept_changes(apply_rule(s, self), s, rows)
         if self._answered is not None:
             changes = select_devices(self._answered, changes, {name: rows[name] for name in changes})
         tables |= {name: self._write_rows(tables[name], values) for name, values in changes.items()}
@@ -104,11 +176,12 @@ class Round(ConsensusOperations):
         return state, Info(self._phase.loss, divergence, self._phase.steps, messages, operations)
 
     def _predict(self, logits: bool) -> jax.Array:
-        arguments = self._population, self._keys.reference, self._state.devices, self._reference
+        key = self._keys.reference
+        devices = self._state.devices
         if logits:
-            outputs = compute_logits_for_training(*arguments)
+            outputs = compute_logits_for_training(self._population, key, devices, self._reference)
         else:
-            outputs, self._options = predict_for_training(*arguments)
+            outputs, self._options = predict_for_training(self._population, key, devices, self._reference)
         self._are_predictions_finite &= jnp.isfinite(outputs.sum())
         return self._falsify(outputs, logits)
 
@@ -124,8 +197,16 @@ class Round(ConsensusOperations):
         if weights is not None:
             targets, options = weigh_targets(population, state.devices, self._reference, targets, weights, options)
         mask = None if self._problem.known is None else self.known[..., 0]
-        arguments = self._keys.train, state.round, state.devices, self._problem, self._reference, targets
-        devices, self._phase = population.train(*arguments, mask=mask, options=options)
+        devices, self._phase = population.train(
+            self._keys.train,
+            state.round,
+            state.devices,
+            self._problem,
+            reference=self._reference,
+            targets=targets,
+            mask=mask,
+            options=options,
+        )
         self._state = state._replace(devices=devices)
         return self._falsify(jnp.asarray(self._phase.soft_decisions), logits=False)
 
@@ -145,9 +226,21 @@ class Round(ConsensusOperations):
         weights *= self.known[..., 0]
         rows, compare = prepare_distillation(population, targets, lesson.loss, weights)
         key = jax.random.fold_in(self._make_key(0), len(self._lessons))
-        arguments = key, self._state.round, self._state.devices, self._problem, self._reference, rows
-        devices, mean_loss = distill_on_reference(population, *arguments, compare, lesson.epochs, weights.any(1))
-        self._state = self._state._replace(devices=devices)
+        state = self._state
+        is_taught = weights.any(1)
+        devices, mean_loss = distill_on_reference(
+            population,
+            key,
+            state.round,
+            state.devices,
+            self._problem,
+            self._reference,
+            rows,
+            compare,
+            lesson.epochs,
+            is_taught,
+        )
+        self._state = state._replace(devices=devices)
         self._distilled.append(mean_loss)
         self._passes += lesson.epochs * (weights != 0).mean(1)
         self._options = [{} for _ in population.groups]  # they hold a forward pass with the old parameters
@@ -323,3 +416,35 @@ def check_draws(rule: ConsensusRule, parameters: Mapping[str, Any], size: int, c
     rows = np.sort(np.asarray(draw(keys, np.arange(_CHECKED_DRAWS, dtype=np.int32))))
     if (np.diff(rows) == 0).any():
         raise InputError(f"consensus {rule.name}: draw returns an example twice in one round; draw without replacement")
+
+
+def _check_step_size(zeta: float, mixer: Mixer, network: Network) -> None:
+    """Raise `InputError` if the paper's rule is unstable with this consensus step size."""
+    limit = 1.0
+    if "linear" in mixer.traits:
+        matrices = network.sample_matrices()
+        if mixer.weights != "column" and zeta < gershgorin_step_size(matrices):
+            return
+        limit = largest_step_size(mixer, network, matrices)
+    if zeta >= limit:
+        remedy = ", or lazy mixing weights" if "linear" in mixer.traits and mixer.weights == "doubly" else ""
+        raise InputError(
+            f"consensus_step_size {zeta:g} is unstable here: it must be below {limit:.3g}; use a smaller value{remedy}"
+        )
+
+
+def _register(function: Callable, **attributes: Any) -> None:
+    CONSENSUS.add(make_rule(function, sends_probabilities=True, needs_checks=False, **attributes))
+
+
+_register(
+    gradient,
+    state=lambda uniform: {"z": uniform},
+    handles_unknown=True,
+    check_step_size=_check_step_size,
+    for_any_mixer=_step_then_mix,
+    follows_start=True,
+)
+_register(tracking, state=lambda uniform: {"z": uniform, "previous": uniform}, tracks_mean=True, handles_unknown=True)
+_register(fresh_tracking, state="c", tracks_mean=True)
+_register(neighbors)

@@ -32,6 +32,8 @@ class ConsensusRule(ConfiguredEntry):
       for_any_mixer: replaces `function` if `check_step_size` cannot know the limit of the mixer.
       follows_start: whether `s.seen` is always true in a population with a `uniform_start`.
       needs_checks: whether its targets may be NaN or no probabilities; the built-in rules save the time of the checks.
+      check_messages: `(DryRuns, parameters, problem, is_exact, agrees)`, which raises `InputError` if the rule lets
+        anything travel without a message.
     """
 
     function: Callable
@@ -45,6 +47,7 @@ class ConsensusRule(ConfiguredEntry):
     for_any_mixer: Callable | None = None
     follows_start: bool = False
     needs_checks: bool = True
+    check_messages: Callable[..., None] | None = None
 
     @property
     def reads_data(self) -> bool:
@@ -53,6 +56,10 @@ class ConsensusRule(ConfiguredEntry):
             return False
         _, *parameters = read_signature(self.state).parameters.values()
         return any(item.name == DATA and item.default is item.empty for item in parameters)
+
+    def bind(self, parameters: Mapping[str, Any]) -> Callable[[Any, Any], Any]:
+        """Return the rule as a function `(s, net)`, with those of the `parameters` that it names."""
+        return partial(self.function, **_select_parameters(self.function, 2, parameters))
 
     def adapt_to(self, mixer: Mixer) -> ConsensusRule:
         """Return the rule in the form that suits a mixer; raise `InputError` if there is none."""
@@ -145,6 +152,7 @@ def call_with_parameters(function: Callable, parameters: Mapping[str, Any], *arg
 
 
 def _select_parameters(function: Callable, skipped: int, parameters: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those of a rule's `parameters` that a function names after its first `skipped` arguments."""
     names = [*read_signature(function).parameters][skipped:]
     return {name: parameters[name] for name in names if name in parameters}
 

@@ -1,1 +1,5 @@
-"""Optimization methods that are written as one function of flat arrays `[N, P]` (see `ddjax.method`)."""
+"""Optimization methods that are written with `ddjax.method`."""
+
+from ddjax.algorithms.methods import baselines
+
+__all__ = ["baselines"]

@@ -10,7 +10,7 @@ from ddjax.data.partitioning.index_files import read_client_indices
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.registry import PARTITIONS, ReadOptions
 from ddjax.errors import InputError
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 _SMALLEST_TEST_SHARE = 0.05  # of the examples; fewer unlisted ones are a remainder, and no test set
 

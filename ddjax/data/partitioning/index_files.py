@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.backend.text_files import LARGEST, check_not_special_file, read_content, read_text
 from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.errors import InputError, missing_file_error
-from ddjax.text.files import LARGEST, check_not_special_file, read_content, read_text
 
 
 def read_index_file(path: str, examples: int, devices: int) -> list[np.ndarray]:

@@ -11,7 +11,7 @@ import numpy as np
 from ddjax.data.copies import are_frequent
 from ddjax.data.dataset import Dataset
 from ddjax.errors import InputError
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 
 class Holdings:

@@ -10,10 +10,9 @@ import scipy.sparse
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import Examples
 from ddjax.data.labels import NEXT_TOKEN, check_task
-from ddjax.data.preprocessing.audio import audio_attributes
 from ddjax.data.preprocessing.sentinels import refuse_masks
 from ddjax.data.preprocessing.tokens import text_attributes
-from ddjax.data.registry import ReadOptions
+from ddjax.data.registry import MEDIA, ReadOptions
 from ddjax.data.rows import iterate_blocks, map_blocks
 from ddjax.data.texts import clean_text, decode_utf8
 from ddjax.errors import InputError
@@ -74,8 +73,8 @@ def convert_inputs(path: str, dataset: Dataset, kind: str, source: Mapping[str, 
             as_token_ids(np.asarray(x), size, f"{path}: {name}") for x, name in ((train, "x_train"), (test, "x_test"))
         )
         return dataset._replace(x_train=train, x_test=test, tokens=True, source={"vocabulary_size": size})
-    if rate := source.get("sample_rate"):
-        return dataset._replace(**audio_attributes(np.asarray(train), test, rate))
+    if source.get("sample_rate"):
+        return MEDIA["audio"].convert(dataset, source)
     if kind != "arrays":
         return dataset._replace(source=source)
     dtype = _storage_dtype(np.promote_types(train.dtype, test.dtype))
@@ -169,7 +168,7 @@ def check_examples(path: str, train: Examples, test: Examples | None, task: str)
 def check_inputs(path: str, split: str, examples: Examples) -> None:
     """Raise `InputError` unless the inputs of a split are finite numbers `[M, …]`, texts `[M]` or image files."""
     x = examples.x
-    if examples.kind == "image files":
+    if examples.kind == "image_files":
         return
     if x.dtype.kind not in "biufUST":
         raise InputError(f"{path}: x_{split} must hold integers, floating-point numbers or texts, got {x.dtype}")

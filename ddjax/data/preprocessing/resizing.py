@@ -10,11 +10,11 @@ from PIL import Image
 
 from ddjax.data.dataset import Dataset
 from ddjax.data.limits import check_memory
-from ddjax.data.preprocessing.images import SMALLER_IMAGES
 from ddjax.data.preprocessing.parallel import map_files
 from ddjax.data.rows import iterate_blocks
 from ddjax.errors import InputError
 
+SMALLER_IMAGES = "set a smaller --image_size, or use fewer images"
 _MOST_CHANNELS = 4  # a shorter axis is no side of an image
 
 

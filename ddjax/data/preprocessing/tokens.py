@@ -13,8 +13,8 @@ from ddjax.data.dataset import Dataset, Raw
 from ddjax.data.limits import check_memory
 from ddjax.data.registry import ReadOptions
 from ddjax.errors import InputError
-from ddjax.models.hub import load_pretrained
-from ddjax.text.phrases import format_count
+from ddjax.models import MODELS
+from ddjax.text import format_count
 
 VOCABULARY = 4096  # number of ids; 0 stands for no word
 DEFAULT_LENGTH = 64  # tokens, for models whose cost or whose parameters grow with the length
@@ -76,11 +76,11 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str], max_length: int = 
       InputError: a model cannot read `max_length` tokens.
     """
     for model in filter(None, models):
-        if max_length > (limit := load_pretrained(model).longest):
+        if max_length > (limit := MODELS[model].pretrained.longest):
             raise InputError(f"--max_length={max_length} is too large for {model}, which reads at most {limit} tokens")
     length = max_length or DEFAULT_LENGTH
     raw: Any = dataset.raw
-    parts = [load_pretrained(m).token_ids(raw.train, length) if m else dataset.x_train for m in models]
+    parts = [MODELS[m].pretrained.token_ids(raw.train, length) if m else dataset.x_train for m in models]
     width = max(part.shape[1] for part in parts)
     tokenizer = "+".join(models)
     x_train = np.concatenate([np.pad(part, ((0, 0), (0, width - part.shape[1]))) for part in parts], 1)
@@ -96,7 +96,7 @@ def apply_tokenizers(dataset: Dataset, models: Sequence[str], max_length: int = 
         notes += (note,)
     source = dict(dataset.source) | {"tokenizer": tokenizer}
     dataset = dataset._replace(x_train=x_train, x_test=x_test, notes=notes, source=source)
-    return with_next_tokens(dataset, load_pretrained(tokenizer).vocabulary) if dataset.next_token else dataset
+    return with_next_tokens(dataset, MODELS[tokenizer].pretrained.vocabulary) if dataset.next_token else dataset
 
 
 def build_vocabulary(texts: Sequence[str]) -> tuple[str, ...]:
@@ -155,7 +155,7 @@ def token_ids(texts: Sequence[str], length: int, tokenizer: str = "", ends: bool
     for model in models:
         width = length // len(models)
         if model:
-            ids = load_pretrained(model).token_ids(texts, width, ends)
+            ids = MODELS[model].pretrained.token_ids(texts, width, ends)
         else:
             hashed, _ = _hash_texts(texts)
             ids = _stack_ids([text[-width:] if ends else text for text in hashed], width)

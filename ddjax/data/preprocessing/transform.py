@@ -1,8 +1,8 @@
 """Preprocessing of new examples in the same way as the training examples. No example is ever dropped."""
 
-import itertools
 import math
 from collections.abc import Mapping, Sequence
+from functools import singledispatch
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -10,34 +10,23 @@ import numpy as np
 import scipy.sparse
 
 from ddjax.data.as_given import encode_given_inputs
-from ddjax.data.dataset import AS_GIVEN, INPUT_FIELDS, TARGET_FIELDS, Column, Dataset
-from ddjax.data.encoder_records import check_encoders, identify_encoders
+from ddjax.data.dataset import AS_GIVEN, INPUT_FIELDS, TARGET_FIELDS, Column, Dataset, list_input_names
+from ddjax.data.encoder_records import FeatureExtractor, check_encoders, identify_encoders
 from ddjax.data.examples import Examples
-from ddjax.data.labels import join_names, one_hot, read_targets, spell_like, unknown_label_error
+from ddjax.data.labels import one_hot, read_targets, spell_like, unknown_label_error
 from ddjax.data.metadata import Inputs, describe_inputs
 from ddjax.data.preprocessing.arrays import as_array, as_token_ids, channels_first, check_finite
-from ddjax.data.preprocessing.audio import log_mel_as_trained, pad_audio
-from ddjax.data.preprocessing.images import decode_images
 from ddjax.data.preprocessing.padding import Padding, fit_length, infer_padding
-from ddjax.data.preprocessing.pretrained import FeatureExtractor, compute_features, measure_raw_bytes
 from ddjax.data.preprocessing.resizing import is_image_shape, resize_images
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.data.preprocessing.sentinels import sentinel_notes
-from ddjax.data.preprocessing.signals import check_channels, fit_signals
 from ddjax.data.preprocessing.tokens import token_ids, truncation_notes
-from ddjax.data.preprocessing.typical import compare_with_typical, format_columns
-from ddjax.data.registry import ReadOptions
-from ddjax.data.tabular.array_columns import read_array, to_examples
-from ddjax.data.tabular.cleaning import clean_columns
-from ddjax.data.tabular.columns import parse_as_trained
-from ddjax.data.tabular.encoding import encode_columns, list_input_names
-from ddjax.data.tabular.rearranging import join_texts
-from ddjax.data.tabular.roles import assign_roles
-from ddjax.data.tabular.table import Table, make_table, match_ignoring_case, name_by_position, parse_column_names
-from ddjax.data.texts import decode_utf8, no_text, unify_spellings
+from ddjax.data.preprocessing.typical import compare_with_typical
+from ddjax.data.registry import EXTRACTORS, MEDIA, OBJECTS, ReadOptions
+from ddjax.data.texts import decode_utf8
 from ddjax.errors import InputError
 from ddjax.models.packing import Packing
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 _TEXT_FILES = {"documents": "texts", "signals": "signals"}  # key of `Inputs` → medium
 _UNSCALED = {"how": "none"}
@@ -126,36 +115,48 @@ class Preprocessing(NamedTuple):
         recorded = self.extractor.options if self.extractor else {}
         return options._replace(**{name: getattr(options, name) or value for name, value in recorded.items()})
 
-    def encode(self, examples: Examples | Table, options: ReadOptions) -> Encoded:
+    @property
+    def extraction(self) -> Any:
+        """What computes the features of raw examples, with the methods `encode` and `measure_raw`; else `None`."""
+        return EXTRACTORS.entries()[0].build(self) if self.extractor else None
+
+    def encode(self, examples: Any, options: ReadOptions) -> Encoded:
         """Encode examples with the same columns, categories, medians, tokenizer and feature extractor as in training.
 
         Raises:
           InputError: there are no examples, or they are another type of data than the training examples, such as arrays
             instead of a table.
         """
-        if not (examples.rows if isinstance(examples, Table) else examples.x.shape[:1] != (0,)):
+        if examples.is_empty:
             raise InputError(f"{examples.path}: there are no examples")
-        if self.extractor and not self._are_features(examples):
-            return self._extract_features(self.extractor, examples, options)
+        if self.extractor and not self.are_features(examples):
+            return self.extraction.encode(examples, options)
         if isinstance(examples, Examples):
             encoders = identify_encoders(examples.source)
             check_encoders(examples.path, encoders, "the training data", identify_encoders(self.inputs))
         if INPUT_FIELDS in self.inputs:
             names = tuple(".".join(field["path"]) for field in self.inputs[INPUT_FIELDS])
             return Encoded(encode_given_inputs(examples, self.inputs), used=names)
-        if isinstance(examples, Examples) and self.has_other_names(examples):
-            examples = _as_table(examples)
-        if isinstance(examples, Table) and self.columns:
-            examples = self._restore_positions(examples)
-        if isinstance(examples, Table) and self.columns and not self.inputs["tokens"]:
-            return self._encode_columns(examples, options)
-        arrays, used = self._select_arrays(examples, options)
+        if self.has_other_names(examples):
+            examples = OBJECTS["dataframe"].collection.name_columns(examples)
+        return encode_split(examples, self, options)
+
+    def encode_selected(self, arrays: Examples, used: tuple[str, ...]) -> Encoded:
+        """Encode a result of `select_arrays`."""
         images, image_notes = self.fit_images(arrays.x, arrays.path)
         arrays = arrays._replace(x=images, notes=(*arrays.notes, *image_notes))
-        if self._keeps_inputs and arrays.kind not in ("image files", "signals") and "sample_rate" not in self.inputs:
+        if self._keeps_inputs and arrays.kind not in ("image_files", "signals") and "sample_rate" not in self.inputs:
             return Encoded(encode_given_inputs(arrays, self.inputs), arrays.notes, used)
-        x, notes = self._encode_arrays(arrays, options)
+        x, notes = self._encode_arrays(arrays)
         return Encoded(x, (*arrays.notes, *notes), used)
+
+    def are_features(self, examples: Any) -> bool:
+        """Return whether the examples already are extracted features, as in a file that `ddjax features` wrote."""
+        if not isinstance(examples, Examples):
+            return False
+        ambiguous = self.extractor and self.extractor.raw["inputs"]["shape"] == self.inputs["shape"]
+        fitting = examples.x.dtype.kind == "f" and list(examples.x.shape[1:]) == self.inputs["shape"]
+        return "feature_extractor" in examples.source or (fitting and not ambiguous)
 
     def fit_images(self, x: Any, path: str) -> tuple[Any, tuple[str, ...]]:
         """Give arrays of images the size and the channels of the training images; also return a note if they change."""
@@ -225,114 +226,21 @@ class Preprocessing(NamedTuple):
         check_finite(name, "y", numbers)
         return self.target_scaling.apply(numbers)
 
-    def _restore_positions(self, table: Table) -> Table:
-        """Give the columns of a table without a header the numbers that they had beside the target."""
-        names = [column.name for column in self.columns if "+" not in column.name]  # without joined texts
-        positions = name_by_position(len(names) + 1)
-        if table.names not in (positions, positions[:-1]) or not {*names} < {*positions}:
-            return table
-        data = table.data.select(names) if table.names == positions else table.data.rename_columns(names)
-        parts = tuple(part._replace(columns=frozenset(names)) for part in table.parts)
-        return table._replace(data=data, parts=parts, untyped=frozenset(names))
-
-    def _find_columns(self, table: Table, names: Sequence[str]) -> tuple[str, ...]:
-        """Return the name that each of the training columns `names` has in `table`, where letter case may differ."""
-        present = {*table.names}
-        spelled = {name: match_ignoring_case(name, present) for name in names}
-        if missing := [name for name in names if spelled[name] not in present]:
-            raise InputError(
-                f"{table.path} lacks {format_columns(missing)}, from which the models learned; add an empty column if "
-                "its values are missing"
-            )
-        table.check_columns(spelled.values())
-        return tuple(spelled.values())
-
-    def with_categories_of(self, table: Table) -> Preprocessing:
-        """Replace the categories of each column by those that occur in `table`."""
-        table = self._restore_positions(table)
-        columns = []
-        for column in self.columns:
-            if column.categories:
-                (name,) = self._find_columns(table, [column.name])
-                texts = unify_spellings(table.encode(name))[0].distinct
-                column = column._replace(categories=tuple(sorted({*itertools.compress(texts, ~no_text(texts))})))
-            columns.append(column)
-        return self._replace(columns=tuple(columns))
-
-    def _encode_columns(self, table: Table, options: ReadOptions) -> Encoded:
-        columns = [column for column in self.columns if column.kind != "ignored"]
-        used = self._find_columns(table, [column.name for column in columns])
-        columns = [column._replace(name=name) for column, name in zip(columns, used, strict=True)]
-        verbatim = parse_column_names(options.keep_columns, table.names)
-        parsed, notes = clean_columns(table.path, parse_as_trained(table, columns), verbatim, columns)
-        x, missing, category_notes = encode_columns(table, parsed, columns, np.arange(table.rows))
-        notes += category_notes
-        trained = {column.name.casefold() for column in self.columns} | {options.target_column.strip().casefold()}
-        explained = (*table.unnamed, *table.classes)
-        if new := [name for name in table.names if name.casefold() not in trained and name not in explained]:
-            notes.insert(
-                0, f"{format_columns(new)} did not occur in training, and {'are' if new[1:] else 'is'} not used"
-            )
-        return Encoded(x, tuple(notes), used, missing)
-
-    def _select_arrays(self, examples: Examples | Table, options: ReadOptions) -> tuple[Examples, tuple[str, ...]]:
-        """Extract a table's inputs as one array of texts, files or numbers; also return the columns used."""
-        if isinstance(examples, Examples):
-            if self.columns and not self.inputs["tokens"] and examples.kind != "fixed":
-                raise InputError("the models learned from a table, so they take a DataFrame or the path of a table")
-            return examples._replace(notes=()), ()
-        table = examples
-        names = [column.name for column in self.columns if column.kind == "text"]
-        notes: tuple[str, ...] = ()
-        if table.file_names and self.inputs["tokens"]:
-            names = [name for name in table.file_names if table.kind(name) == "values"]
-            if not names:
-                raise InputError(f"{table.path} holds images or audio, but the models learned from texts")
-        key = "".join(names) or options.input_key
-        if self.inputs["tokens"] and "+" in key and match_ignoring_case(key, table.names) not in table.names:
-            used = self._find_columns(table, key.split("+"))
-            return Examples(table.path, np.array(join_texts(table, key).texts(key), np.dtypes.StringDType())), used
-        if names := names or self.inputs.get("names", []):
-            used = self._find_columns(table, names)
-        else:
-            roles = assign_roles(table, options := options._replace(unlabeled=True))
-            table.check_columns(used := (roles.input,) if roles.input else roles.remaining)
-            if roles.input and table.kind(roles.input) != "values":
-                if table.kind(roles.input) == "files":
-                    options = options._replace(sample_rate=self.inputs.get("sample_rate", 0))
-                return to_examples(table, roles, options), used
-            if table.untyped and len(used) > 1:
-                notes = (f"the models learned from arrays, so the columns count in their order: {join_names(used)}",)
-        if self.inputs["tokens"] and "vocabulary_size" not in self.inputs:
-            if len(used) != 1:
-                raise InputError(f"{table.path} must have one column of texts, but has {join_names(used) or 'none'}")
-            return Examples(table.path, np.array(table.texts(used[0]), np.dtypes.StringDType())), used
-        if not used:
-            raise InputError(f"{table.path} has no column that can be an input")
-        columns = [_read_numbers(table, name) for name in used]
-        return Examples(table.path, np.column_stack(columns), notes=notes), used
-
-    def _encode_arrays(self, examples: Examples, options: ReadOptions) -> tuple[np.ndarray, Sequence[str]]:
+    def _encode_arrays(self, examples: Examples) -> tuple[np.ndarray, Sequence[str]]:
         inputs = self.inputs
         path = examples.path
         x = examples.x
-        notes = tuple[str, ...]()
+        notes: Sequence[str] = ()
         shape = tuple(inputs["shape"])
         if scipy.sparse.issparse(x):
             if "first_column" not in inputs:
                 raise InputError(f"{path} is a file of LIBSVM, but the models learned from another format")
             x = as_array(x[:, inputs["first_column"] :][:, : shape[0]])  # other columns have no weights
             x = np.pad(x, ((0, 0), (0, shape[0] - x.shape[1])))
-        elif examples.kind == "image files":
-            if len(shape) < 2 or inputs.keys() & {"sample_rate", "signals"}:
-                raise InputError(f"{path} holds images, but the models learned from other inputs")
-            mode = "RGB" if shape[2:] == (3,) else "L"
-            aligns = "keeps_jpeg_padding" not in inputs
-            x, notes = decode_images(x, path, mode, shape[:2], aligns=aligns, dtype=inputs["dtype"])
-            x = x[..., None] if shape[2:] == (1,) else x
-        elif examples.kind == "signals" or ("signals" in inputs and x.ndim == 3):
-            check_channels(path, examples.source.get("channels", ()), inputs.get("channels", ()))
-            x, notes = fit_signals(x, shape[0])
+        elif examples.kind in ("image_files", "signals"):
+            x, notes = MEDIA[examples.kind].encode(examples, inputs)
+        elif "signals" in inputs and x.ndim == 3:
+            x, notes = MEDIA["signals"].encode(examples, inputs)
         elif "vocabulary_size" in inputs:
             check_vocabulary(path, examples.source, inputs)
             x = as_token_ids(x, inputs["vocabulary_size"], f"{path}: x")
@@ -352,8 +260,7 @@ class Preprocessing(NamedTuple):
             x = token_ids(texts, shape[0], tokenizer, ends)
             notes = () if ends else tuple(truncation_notes(texts, shape[0], tokenizer))
         elif "sample_rate" in inputs and x.shape[1:] != shape and (x.ndim > 1 or examples.kind == "audio"):
-            self._check_sample_rate(examples)
-            return log_mel_as_trained(x, inputs), ()
+            return MEDIA["audio"].encode(examples, inputs)
         if x.shape[1:] != shape and x.ndim == 4 and np.moveaxis(x, 1, -1).shape[1:] == shape:
             x = np.moveaxis(x, 1, -1)
         if x.shape[1:] != shape or x.dtype.kind not in ("iu" if inputs["tokens"] else "biuf"):
@@ -367,63 +274,6 @@ class Preprocessing(NamedTuple):
         if not inputs["tokens"]:
             _check_range(path, x, np.dtype(inputs["dtype"]))
         return x, notes
-
-    def _check_sample_rate(self, examples: Examples) -> None:
-        trained = self.inputs["sample_rate"]
-        if (rate := examples.source.get("sample_rate", trained)) != trained:
-            raise InputError(f"{examples.path}: the sample rate is {rate} Hz, but {trained} Hz in training")
-
-    def _are_features(self, examples: Examples | Table) -> bool:
-        """Return whether the examples already are extracted features, as in a file that `ddjax features` wrote."""
-        if isinstance(examples, Table):
-            return False
-        ambiguous = self.extractor and self.extractor.raw["inputs"]["shape"] == self.inputs["shape"]
-        fitting = examples.x.dtype.kind == "f" and list(examples.x.shape[1:]) == self.inputs["shape"]
-        return "feature_extractor" in examples.source or (fitting and not ambiguous)
-
-    def _extract_features(
-        self, extractor: FeatureExtractor, examples: Examples | Table, options: ReadOptions
-    ) -> Encoded:
-        """Compute the features of raw texts, images, audio or rows of numbers."""
-        from ddjax.backend.bars import Bar
-
-        raw = self.raw
-        kind = extractor.kind
-        encoders = extractor.split()
-        takes_any_size = "resized" not in raw.inputs and all(encoder.origin for encoder in encoders)
-        if kind in ("token ids", "rows of numbers") or (kind == "images" and not takes_any_size):
-            x, notes, used, _ = raw.encode(examples, options)
-        else:  # a pretrained model takes images of any size
-            arrays, used = raw._select_arrays(examples, options)
-            x, notes = arrays.x, ()
-            texts = x.dtype.kind in "UST" and x.ndim == 1
-            audio = arrays.kind == "audio" or (x.ndim == 2 and x.dtype.kind in "iuf")
-            images = arrays.kind == "image files" or (x.ndim in (3, 4) and x.dtype.kind in "iuf")
-            if not {"texts": texts, "sounds": audio, "images": images}[kind]:
-                raise InputError(
-                    f"{arrays.path}: the models take {kind.replace('sounds', 'audio')}, or their features [examples, "
-                    f"{self.inputs['shape'][0]}], but got {list(x.shape)} ({x.dtype})"
-                )
-            if kind == "sounds":
-                raw._check_sample_rate(arrays)
-                x = pad_audio([*x], raw.inputs["samples"])
-            if texts:
-                x = decode_utf8(x, arrays.path).tolist()
-            elif channels_first(x.shape):
-                x = np.moveaxis(x, 1, -1)
-        with Bar(total=len(encoders) * len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
-            parts = [compute_features(encoder.load_model(), kind, encoder.scale, x, bar.update) for encoder in encoders]
-        return Encoded(np.hstack(parts), notes, used)
-
-    def measure_raw(self, examples: Examples | Table, options: ReadOptions) -> float:
-        """Return the mean size in bytes of the raw examples from which `encode` gets features; 0 if it is unknown."""
-        if not (self.extractor and self.extractor.raw_bytes):
-            return 0
-        if isinstance(examples, Examples) and self._are_features(examples):
-            return examples.source.get("feature_extractor", {}).get("raw_bytes", 0)
-        if self.extractor.kind in ("token ids", "rows of numbers"):
-            return self.extractor.raw_bytes
-        return measure_raw_bytes(self.extractor.kind, self.raw._select_arrays(examples, options)[0].x)
 
     def compare_scales(self, x: np.ndarray) -> tuple[str, ...]:
         """Return a warning if unscaled inputs `x` `[M, …]` seem to have other units than the training inputs."""
@@ -449,11 +299,25 @@ class Preprocessing(NamedTuple):
         """The column from which each feature stems; empty if the columns have no names."""
         return list_input_names(self.columns) or self.inputs.get("names", ())
 
-    def has_other_names(self, examples: Examples | Table) -> bool:
+    def has_other_names(self, examples: Any) -> bool:
         """Return whether examples are a DataFrame of numbers whose columns must be matched by their names."""
         names = [*examples.source.get("names", ())] if isinstance(examples, Examples) else []
         is_numbered = names == [*map(str, range(len(names)))]  # as in a DataFrame that was made from an array
         return bool(self._names) and not is_numbered and (bool(self.columns) or names != self._names)
+
+
+@singledispatch
+def encode_split(examples: Any, fitted: Preprocessing, options: ReadOptions) -> Encoded:
+    """Do the part of `Preprocessing.encode` that depends on the type in which a reader has returned the examples."""
+    return fitted.encode_selected(*select_arrays(examples, fitted, options))
+
+
+@singledispatch
+def select_arrays(examples: Any, fitted: Preprocessing, options: ReadOptions) -> tuple[Examples, tuple[str, ...]]:
+    """Return the inputs as one array of texts, files or numbers, and the names of the columns that they come from."""
+    if fitted.columns and not fitted.inputs["tokens"] and examples.kind != "fixed":
+        raise InputError("the models learned from a table, so they take a DataFrame or the path of a table")
+    return examples._replace(notes=()), ()
 
 
 def _restore_column(record: Mapping[str, Any]) -> Column:
@@ -465,22 +329,6 @@ def describe_unscaled(dataset: Dataset) -> dict[str, Any]:
     """Return the fields of the dataset's `Metadata` that are known before the dataset is partitioned and scaled."""
     columns = [column._asdict() for column in dataset.columns]
     return {"inputs": describe_inputs(dataset), "columns": columns, "outputs": dataset.outputs}
-
-
-def _read_numbers(table: Table, name: str) -> np.ndarray:
-    """Return the column `name` as numbers `[M]`; raise `InputError` if a value is missing or is not a number."""
-    values = read_array(table, name, table.rows)
-    try:
-        return values.astype(float) if values.dtype.kind == "U" else values
-    except ValueError:
-        raise InputError(f"{table.path}: column {name!r} holds texts, but the models learned from numbers") from None
-
-
-def _as_table(examples: Examples) -> Table:
-    """Return the columns of a DataFrame that was given as the array `x`, with their names."""
-    import pyarrow as pa  # slow to import
-
-    return make_table(examples.path, pa.table([*np.asarray(examples.x).T.copy()], examples.source["names"]))
 
 
 def check_vocabulary(path: str, source: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:

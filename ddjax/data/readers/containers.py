@@ -10,7 +10,7 @@ import numpy as np
 from ddjax.data.dataset import Dataset
 from ddjax.data.examples import SPLIT_WORDS
 from ddjax.errors import InputError
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 # Kinds of datasets that are read item by item, or whose fields have names without being a table.
 ITEM_KINDS = {"pytorch", "source", "columns"}

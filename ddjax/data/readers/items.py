@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
+from ddjax.backend.torch_state import torch_state
 from ddjax.data.as_given import is_records, make_records
 from ddjax.data.preprocessing.arrays import as_array
 from ddjax.data.preprocessing.padding import infer_padding, may_be_tokens, pad_to_longest
 from ddjax.data.readers.containers import is_instance
 from ddjax.errors import InputError
-from ddjax.models.pytorch.state import torch_state
 
 _REPEATED = 200  # examples that are read twice, to notice random augmentation
 _MOST_CHANNELS = 4

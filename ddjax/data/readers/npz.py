@@ -15,11 +15,10 @@ import numpy as np
 
 from ddjax.data.assembly import assemble_dataset
 from ddjax.data.dataset import Dataset
-from ddjax.data.examples import Examples, Splits, concatenate_examples
+from ddjax.data.examples import Examples, Splits
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.limits import check_memory
-from ddjax.data.readers.files import DataFile, devices_notes, open_files
-from ddjax.data.readers.formats import detect_format
+from ddjax.data.load import find_dataset
 from ddjax.data.readers.memory import open_arrays
 from ddjax.data.readers.plain_pickles import load_plain_pickle
 from ddjax.data.registry import DATASETS, DatasetEntry, ReadOptions
@@ -66,7 +65,8 @@ def read_npz(
       ((6, 2, 2), array([0, 1, 0, 1, 0, 1], dtype=int32), ('cat', 'dog'))
     """
     options = ReadOptions(seed, task=task, owner_key=owner_key, sample_rate=sample_rate, streamed=streamed)
-    return _build_dataset(options, path)
+    is_folder = isinstance(path, str | Path) and Path(path).expanduser().is_dir()
+    return find_dataset(path).build(options, str(path)) if is_folder else _build_dataset(options, path)
 
 
 def _build_dataset(options: ReadOptions, path: Any) -> Dataset:
@@ -79,12 +79,10 @@ def _is_single_input(options: ReadOptions, names: list[str]) -> bool:
 
 
 def _open_npz(options: ReadOptions, path: Any) -> Splits:
-    """Return the splits of an archive, of a folder of archives, or of arrays."""
+    """Return the splits of an archive, or of arrays."""
     if not isinstance(path, str | Path):
         return open_arrays(path)
     path = str(path)
-    if Path(path).expanduser().is_dir():
-        return open_files(path, "npz", partial(_read_devices, options))
     with _report_errors(path), zipfile.ZipFile(Path(path).expanduser()) as archive:
         names = [*_list_arrays(archive)]
     if options.new:
@@ -96,7 +94,7 @@ def _open_npz(options: ReadOptions, path: Any) -> Splits:
         _check_names(
             path, [name for suffix in suffixes.values() for name in _required_array_names(options, suffix)], names
         )
-    readers = {split: partial(_read_examples, options, path, suffix) for split, suffix in suffixes.items()}
+    readers = {split: partial(read_examples, options, path, suffix) for split, suffix in suffixes.items()}
     return Splits(path, readers, ("val_images and val_labels are not read",) if "val_images" in names else ())
 
 
@@ -105,22 +103,6 @@ def _list_arrays(archive: zipfile.ZipFile) -> dict[str, zipfile.ZipInfo]:
     if members.keys() & {"x", "x_train", "x_test"}:
         return members
     return {_MEDMNIST.get(name, name): member for name, member in members.items()}
-
-
-def _read_devices(options: ReadOptions, path: str, files: Sequence[DataFile]) -> Examples:
-    """Read and concatenate the `.npz` files of one split, each of which holds the examples of one device.
-
-    If all device names are numbers, the files are read in numerical order.
-    """
-    numbered = all(file.device.isdecimal() for file in files)
-    parts = []
-    numbered = numbered and len({int(file.device) for file in files}) == len(files)
-    for file in sorted(files, key=lambda file: int(file.device)) if numbered else files:
-        part = _read_examples(options, str(file.path), "")
-        if file.device and not options.owner_key and part.x.ndim:
-            part = part._replace(owner=np.full(len(part.x), int(file.device) if numbered else file.device))
-        parts.append(part._replace(files=[file.name] * len(part.x) if part.x.ndim else ()))
-    return concatenate_examples(path, parts)._replace(notes=() if options.new else devices_notes(files))
 
 
 def _required_array_names(options: ReadOptions, suffix: str) -> list[str]:
@@ -132,7 +114,7 @@ def _check_names(path: str, required: Sequence[str], names: Sequence[str]) -> No
         raise InputError(f"{path}: missing {', '.join(missing)}; the archive contains {', '.join(names) or 'nothing'}")
 
 
-def _read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
+def read_examples(options: ReadOptions, path: str, suffix: str) -> Examples:
     """Read the arrays `x{suffix}` and `y{suffix}`, such as `x_train`, along with the archive's owners and metadata."""
     required = _required_array_names(options, suffix)
     arrays = dict[str, Any]()
@@ -278,7 +260,7 @@ DATASETS.add(
         uses=("task", "sample_rate"),
         form="FILE.npz",
         suffixes=(".npz",),
-        recognize=lambda path: detect_format(path) == "npz",
+        recognize=lambda path: not path.is_dir(),
         read=_open_npz,
     )
 )

@@ -36,8 +36,7 @@ from ddjax.networks import Cycle, Dense, Faulty, Links
 from ddjax.settings.record import Record
 from ddjax.settings.settings import select_fields
 from ddjax.simulation import Simulation
-from ddjax.text.phrases import format_count
-from ddjax.text.units import format_duration, format_number
+from ddjax.text import format_count, format_duration, format_number
 from ddjax.version import __version__
 
 STRATEGIES = select_fields(lambda field: field.is_strategy).keys()

@@ -21,7 +21,7 @@ from ddjax.experiments.construction.inputs import DeviceGroup
 from ddjax.networks import Topology
 from ddjax.settings.record import Record
 from ddjax.simulation import Simulation, memory
-from ddjax.text.units import format_bytes
+from ddjax.text import format_bytes
 from ddjax.types import Problem
 
 # A smaller dataset is generated within seconds, so the later check in `check_and_describe_memory` comes early enough.

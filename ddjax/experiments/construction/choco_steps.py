@@ -7,6 +7,7 @@ CHOCO's default step comes from compressing uniform random messages. This also c
 messages overstate what top-k keeps under error feedback.
 """
 
+import functools
 import math
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
@@ -14,7 +15,6 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from ddjax.algorithms import ALGORITHMS
 from ddjax.learning import Population
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import compressed_bytes, list_compressed_shapes, payload_shape
@@ -64,12 +64,10 @@ def choose_choco_steps(
         if has_pull and measured.energy < 1:
             step += settings.consensus_step_size / 2
         yield "choco_step_size", step
-    elif entry.build is ALGORITHMS.own["beer"].build:
-        step = _estimate_stable_step(probe("parameters", settings.compressor), topology, {"corrects_drift"})
-        yield "choco_step_size", min(step, 0.5)  # larger steps oscillate even without compression
-    elif entry.build is ALGORITHMS.own["lead"].build:
-        error = 1 - probe("parameters", settings.compressor).contraction
-        yield "choco_step_size", 0.1 / max(error, 0.1)
+    elif entry.choco_step_size:
+        measured = probe("parameters", settings.compressor)
+        estimate = functools.partial(_estimate_stable_step, measured, topology)
+        yield "choco_step_size", entry.choco_step_size(measured.contraction, estimate)
 
 
 def _is_choco(quantity: str, mixing: str) -> bool:

@@ -24,7 +24,7 @@ from ddjax.mixing.checks import largest_step_size
 from ddjax.models import MODELS
 from ddjax.networks import MIXING_WEIGHTS, Topology
 from ddjax.settings.record import Decisions, Record
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 from ddjax.types import Mixer, Problem
 
 

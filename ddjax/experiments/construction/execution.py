@@ -23,7 +23,7 @@ from ddjax.backend.muting import share_between_threads
 from ddjax.backend.precision import matmul_precision, supports_float64
 from ddjax.errors import InputError, unknown_name_error, warn_user
 from ddjax.settings.record import Record
-from ddjax.text.phrases import format_count
+from ddjax.text import format_count
 
 # Precisions of matrix multiplications. With float64, all other operations have that precision too.
 PRECISIONS = ("float32", "tf32", "bfloat16", "float64")

@@ -20,8 +20,8 @@ from ddjax.backend.mistakes import allow_rank_promotion, explain_mistakes
 from ddjax.backend.plan import ExecutionPlan, add_cuda_graph, current_plan, follow_plan, make_plan
 from ddjax.backend.processes import broadcast_from_first_process
 from ddjax.backend.unstable import open_program
+from ddjax.data.encoder_records import list_encoders
 from ddjax.data.owners import place_owners
-from ddjax.data.preprocessing.pretrained import list_encoders
 from ddjax.errors import DivergedError, InputError
 from ddjax.experiments.construction import (
     assumptions,
@@ -413,7 +413,21 @@ class _Assembler(NamedTuple):
         if is_timed(settings.entry, settings):
             problem = problem._replace(timing=speeds)
             speeds = None
-        make, simulation = self._find_simulation(settings, problem, placed, speeds)
+        values = self.hyperparameters
+        plan = _plan_pauses(settings)
+        context = self.mesh, plan, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
+        make = Blueprint(settings, self.shapes, self.facts["outputs"], self.groups, self.black, context)
+        candidates = list_variants(self.like) if self.like and not settings.autotune else []
+        padded, make, reusable = self._plan_reuse(settings, problem, make, candidates)
+        if reusable:
+            simulation = reusable.with_problem(padded, values, speeds)
+        else:
+            simulate = EagerSimulation if settings.debug else Simulation
+            inspects = _runs_users_code(settings)
+            with follow_plan(plan):  # a wrong combination of settings raises its error before any file is written
+                simulation = simulate(make, placed or padded, self.mesh, values, speeds, inspects=inspects)
+        if padded is not problem:  # the next seed may need the padded sizes of an earlier one
+            keep_variants(simulation, candidates)
         is_sent = "reference_at_server" not in settings.entry.traits and simulation.reads_reference()
         simulation.reference_bytes = self.facts["reference"]["bytes_to_distribute"] if is_sent else 0
         simulation.reference_share = find_reference_share(settings, len(problem.reference))
@@ -436,39 +450,23 @@ class _Assembler(NamedTuple):
         with jax.set_mesh(self.mesh), explain_mistakes():
             return list_stages(problem) if list_stages else ()
 
-    def _find_simulation(
-        self, settings: Record, problem: Problem, placed: Problem | None, speeds: Any
-    ) -> tuple[Blueprint, Simulation]:
-        """Reuse the compiled programs of `like` if they serve this run, and otherwise make a new simulation."""
+    def _plan_reuse(
+        self, settings: Record, problem: Problem, make: Blueprint, candidates: list[Simulation]
+    ) -> tuple[Problem, Blueprint, Simulation | None]:
+        """Return the problem and the blueprint, padded for other seeds, and the candidate whose programs serve them."""
         values = self.hyperparameters
-        like = self.like
-        plan = _plan_pauses(settings)
-        context = self.mesh, plan, tree_shapes(speeds), settings.cuda_graph, settings.debug, settings.precision
-        make = Blueprint(settings, self.shapes, self.facts["outputs"], self.groups, self.black, context)
-        candidates = list_variants(like) if like and not settings.autotune else []
         earlier = [(x, source) for x in candidates if isinstance(source := open_core(x).source, Blueprint)]
-        runs_users_code = _runs_users_code(settings)
-        unpadded = problem
         if is_sharing() and not (
             settings.autotune
             or self.groups[0].customization.has_full_batches
             or any(enabled_measurements(settings))
-            or runs_users_code
+            or _runs_users_code(settings)
         ):
             problem, make = pad_for_seeds(problem, make, [source for _, source in earlier], settings, values)
         for candidate, source in earlier:
             if source.serves(make) and candidate.fits(problem) and candidate.takes(values):
-                make = source
-                simulation = candidate.with_problem(problem, values, speeds)
-                break
-        else:
-            simulate = EagerSimulation if settings.debug else Simulation
-            # This raises errors for a wrong combination of settings before any file is written.
-            with follow_plan(plan):
-                simulation = simulate(make, placed or problem, self.mesh, values, speeds, inspects=runs_users_code)
-        if problem is not unpadded:  # the next seed may need the padded sizes of an earlier one
-            keep_variants(simulation, candidates)
-        return make, simulation
+                return problem, source, candidate
+        return problem, make, None
 
     def examine(self, experiment: Experiment) -> None:
         """Record the digests of frozen parameters, and run the checks that need the assembled experiment."""

@@ -13,7 +13,6 @@ import optax
 from ddjax import schedules
 from ddjax.algorithms import ALGORITHMS
 from ddjax.algorithms.fedavg import ServerOptions, find_server_options
-from ddjax.algorithms.fedbuff import STALENESS_WEIGHTS
 from ddjax.backend.eager import abstract_key
 from ddjax.backend.memo import ObjectKey, compute_once
 from ddjax.backend.mistakes import locate_function
@@ -36,10 +35,10 @@ from ddjax.learning import (
     with_proxy,
     with_sharpness_awareness,
 )
-from ddjax.learning.draws import count_from_fraction, with_full_batches
+from ddjax.learning.draws import count_from_fraction
 from ddjax.learning.features import feature_width
 from ddjax.learning.layers import mark_last_layer
-from ddjax.learning.noise import with_gradient_noise
+from ddjax.learning.objective import DistillationWeight, scale_step_size, warm_up_weight
 from ddjax.learning.optimizer_kinds import measure_sgd
 from ddjax.learning.optimizers import (
     OPTIMIZERS,
@@ -53,10 +52,9 @@ from ddjax.learning.optimizers import (
 )
 from ddjax.learning.own_loss import with_scores
 from ddjax.learning.parameter_trees import ParameterTree, with_parameter_tree
-from ddjax.learning.penalties import with_penalty
-from ddjax.learning.polyak import scale_step_size
 from ddjax.learning.tasks import Task
 from ddjax.learning.weights import find_unmatched_weights, with_some_weights
+from ddjax.learning.wrappers import with_full_batches, with_gradient_noise, with_penalty
 from ddjax.mixing import COMPRESSORS, MIXERS, Compressor
 from ddjax.mixing.base import mix_in_full_precision
 from ddjax.mixing.compression import apply_per_position, require_contraction
@@ -82,6 +80,7 @@ from ddjax.types import Algorithm, Learner, Mixer, Problem, working_dtype
 
 Hyperparameters = Mapping[str, Any]
 OPTIONAL = select_fields(lambda field: field.is_omitted_at_zero).keys()
+_BUILT = select_fields(lambda field: field.registry if field.is_built else None)
 L2_PENALTY = "L2 penalty"  # key of the weight decay among the hyperparameters if it is a part of the loss
 _PROBED_ROUNDS = 4096  # at most, in the search for the end of a warm-up
 
@@ -264,6 +263,11 @@ def build_population(
     phase = pooled * settings.batch_size, settings.local_steps, settings.local_epochs
     steps = Population((), *phase).steps_per_round(problem.private_indices.shape[1])
     optimizer, limit_step_sizes = _build_local_optimizer(settings, values, steps)
+    weight = DistillationWeight(values["distillation_weight"])
+    if "distillation_warmup" in values:
+        weight = weight._replace(factors=functools.partial(warm_up_weight, steps, values["distillation_warmup"]))
+    if "polyak_limit" in values:
+        weight = weight._replace(step_sizes=limit_step_sizes)
     distills = "reference_batch_size" in settings.used
     # All runs that share a program build with the same object as their settings (see `Blueprint`).
     architectures = ObjectKey(settings), tuple(groups)
@@ -274,18 +278,13 @@ def build_population(
             _build_model(settings, problem, outputs, (name, view), custom),
             with_parameter_tree(optimizer, dict(custom.trees).get(("optimizer", (name, view)))),
             task=task,
-            distillation_weight=values["distillation_weight"],
+            distillation_weight=weight,
             divergence=task.divergence(settings.divergence),
             temperature=values["temperature"],
             logit_adjustment=settings.logit_adjustment,
             micro_batch=settings.micro_batch or micro_batch_for(name, settings.convolution),
             protected="epsilon" in settings.used,
         )
-        if "polyak_limit" in values and not learner.shares_pass:  # one pass gives no gradient of the divergence alone
-            learner = learner._replace(step_sizes=limit_step_sizes)
-        if "distillation_warmup" in values:
-            factors = functools.partial(_warm_up_weight, steps, values["distillation_warmup"])
-            learner = learner._replace(weight_factors=factors)
         learner = _wrap_learner(learner, settings, custom, values, pooled, black)
         return with_some_weights(learner, values["weights"][name]) if name in values.get("weights", ()) else learner
 
@@ -314,12 +313,6 @@ def build_population(
         _epoch_width=custom.epoch_width,
         _shared_shapes=(members, compute_once(architectures, dict)),
     )
-
-
-def _warm_up_weight(steps: int, rounds: Any, count: jax.Array) -> jax.Array:
-    """Return the factor of the distillation weight after `count` steps, in a warm-up of `rounds` with these `steps`."""
-    round = count // steps
-    return jnp.where(round < rounds, 0.1 + 0.9 * round / jnp.maximum(rounds, 1), 1)
 
 
 def _build_local_optimizer(
@@ -520,8 +513,8 @@ def _factory_arguments(
             value = servers.drawn_fraction(settings)
         elif name == "update_clipping_norm" and parameter == "aggregate":
             value = servers.build_clipping(settings)
-        elif name == "staleness_weight":
-            value = STALENESS_WEIGHTS.parse(value).build()
+        elif name in _BUILT:
+            value = _BUILT[name].parse(value).build()
         elif name == "server_optimizer":
             value = build_configured_server_optimizer(settings, values, server_tree)
         if value is not None or parameter != "aggregate":  # a user's entry may reuse the settings of `fedavg`

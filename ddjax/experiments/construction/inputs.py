@@ -10,9 +10,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ddjax import data
+from ddjax.backend.commands import command_invocation
 from ddjax.backend.memo import ObjectKey, compute_once
-from ddjax.data.dataset import INPUT_FIELDS
+from ddjax.data.dataset import INPUT_FIELDS, find_medium
 from ddjax.data.digests import digest_matrices
+from ddjax.data.encoder_records import list_encoders
 from ddjax.data.labels import NEXT_TOKEN
 from ddjax.data.labels import check_task as check_task_name
 from ddjax.data.metadata import describe_inputs
@@ -23,7 +25,6 @@ from ddjax.data.partitioning.overlap import check_draws, has_overlap, suggest_ov
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.preprocessing.arrays import as_token_ids
 from ddjax.data.preprocessing.padding import Padding, fit_length
-from ddjax.data.preprocessing.pretrained import list_encoders, raw_examples
 from ddjax.data.preprocessing.scaling import Scaling, choose_input_scaling
 from ddjax.data.preprocessing.tokens import DEFAULT_LENGTH, apply_tokenizers, build_vocabulary
 from ddjax.data.problem import NoReferenceError
@@ -39,10 +40,10 @@ from ddjax.experiments.construction.sparse import load_sparse_or_dense
 from ddjax.experiments.construction.weights import read_scaling
 from ddjax.learning import CLASSIFICATION, DIVERGENCES, infer_task
 from ddjax.models import MODELS, parse_models
-from ddjax.models.hub import is_pretrained, load_pretrained
 from ddjax.models.inspection import check_embeddings, inspect_model
 from ddjax.models.linear import LINEAR_MODELS
 from ddjax.models.modules import is_users_jax_model, rename_weights
+from ddjax.models.origins import is_pretrained
 from ddjax.models.parameters import load_weights, split_complex
 from ddjax.models.views import WHOLE_INPUT, FeatureView
 from ddjax.networks import TOPOLOGIES, Topology, as_network
@@ -51,7 +52,6 @@ from ddjax.settings.fields import builtin_fields
 from ddjax.settings.record import DEFAULTS, ObjectiveSettings, Record
 from ddjax.settings.settings import Settings, select_fields
 from ddjax.settings.usage import list_further_data_settings, needs_reference, required_datasets
-from ddjax.text.commands import command_invocation
 from ddjax.types import Problem
 
 FOR_CLASSES = select_fields(lambda field: field.needs_classes).keys()
@@ -141,7 +141,7 @@ def _tokenizer_name(model: str) -> str:
 
     The empty string stands for the built-in tokenizer, which hashes words.
     """
-    return model if is_pretrained(model) and load_pretrained(model).kind == "texts" else ""
+    return model if is_pretrained(model) and MODELS[model].pretrained.kind == "texts" else ""
 
 
 def tokenizer_names(settings: Record) -> list[str]:
@@ -156,7 +156,7 @@ def _adapt_to_pretrained(settings: Record, dataset: data.Dataset, source: str) -
     """Tokenize texts with the pretrained models' tokenizers; reject data that a pretrained model cannot read."""
     names = [name for name in _model_names(settings) if is_pretrained(name)]
     for name in names:
-        kind, takes = raw_examples(dataset).kind, load_pretrained(name).kind
+        kind, takes = find_medium(dataset), MODELS[name].pretrained.kind
         if takes not in ("texts", "images"):
             raise InputError(f"model {name!r} takes {takes}, which only {command_invocation('features')} reads")
         if takes != kind:
@@ -300,8 +300,8 @@ def _list_trained_image_sizes(settings: Record) -> list[int]:
         if not is_pretrained(name):
             traits = inspect_model(name)
             sizes += [224] if traits.has_trained_weights and traits.convolutional else []
-        elif load_pretrained(name).kind == "images":
-            sizes.append(load_pretrained(name).image_size)
+        elif MODELS[name].pretrained.kind == "images":
+            sizes.append(MODELS[name].pretrained.image_size)
     return sizes
 
 
@@ -588,7 +588,7 @@ def auxiliary_files(flags: Mapping[str, Any]) -> list[str]:
 
 def _is_path(spec: str) -> bool:
     """Return whether a dataset is given by a path rather than by a name; the path need not exist."""
-    names = [entry.name for entry in data.DATASETS.entries() if not entry.form]
+    names = [entry.name for entry in data.DATASETS.summarize() if not entry.form]
     return not bound_objects(spec) and (spec.partition(":")[0] not in names or bool(data.find_dataset(spec).form))
 
 

@@ -8,15 +8,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from flax import nnx
 
-from ddjax.backend.unstable import open_program, walk_equations
 from ddjax.data.labels import join_names
 from ddjax.learning.optimizers import find_states
 from ddjax.learning.parameter_trees import ParameterTree, list_parameter_trees, with_parameter_tree
 from ddjax.models import by_name, from_names
 from ddjax.models.build import Constructor
-from ddjax.models.dense import Dense
 from ddjax.models.flax.split import make_abstract_module
 from ddjax.models.frozen import join_path, list_parameters
 from ddjax.types import working_dtype
@@ -28,7 +25,7 @@ class Fit(NamedTuple):
     """How an optimizer takes the parameters of a model.
 
     Attributes:
-      tree: the tree in which it gets them; `None` for ddjax's nested dictionaries.
+      tree: the tree in which it gets them; `None` if it gets them as devices hold them.
       notes: sentences for the user that follow the name of the optimizer.
     """
 
@@ -45,9 +42,12 @@ def fit_optimizer(optimizer: optax.GradientTransformation, model: Constructor, n
     module = make_abstract_module(model)
     frozen = model.frozen.arrays.keys() if model.frozen else ()
     parameters = {join_path(path): variable for path, variable in list_parameters(module).items()}
-    shapes = {key: jax.ShapeDtypeStruct(variable.shape, working_dtype()) for key, variable in parameters.items()}
     pairs = list_parameter_trees(module, frozen)
     usual = pairs[0][0]
+    held = {
+        key: (*variable.shape, 2) if key in usual.complex else variable.shape for key, variable in parameters.items()
+    }
+    shapes = {key: jax.ShapeDtypeStruct(shape, working_dtype()) for key, shape in held.items()}
     params = from_names(shapes, usual.structure.unflatten(usual.names))
     for pair in pairs:
         responses = {}
@@ -60,11 +60,8 @@ def fit_optimizer(optimizer: optax.GradientTransformation, model: Constructor, n
             continue
         tree, notes = _choose_tree(responses, name)
         notes += _describe_still_parameters(responses[tree], name)
-        layers = nnx.iter_modules(module)
-        kernels = frozenset(join_path((*path, "kernel")) for path, layer in layers if isinstance(layer, Dense))
-        if kernels and _minds_orientation(optimizer, tree, tree._replace(transposed=kernels), params):
-            tree = tree._replace(transposed=kernels)
-        return Fit(None if tree == usual else tree, tuple(notes))
+        is_as_held = tree == usual and not (tree.axes or tree.complex)
+        return Fit(None if is_as_held else tree, tuple(notes))
     return Fit()
 
 
@@ -86,29 +83,6 @@ def _respond(optimizer: optax.GradientTransformation, shapes: Any) -> dict[str, 
     if not find_states(jax.eval_shape(take_step, shapes), optax.MaskedState):
         return {}
     return {key: float(np.max(steps)) for key, steps in by_name(jax.jit(take_steps)()[1]).items()}
-
-
-def _minds_orientation(
-    optimizer: optax.GradientTransformation, plain: ParameterTree, transposed: ParameterTree, shapes: Any
-) -> bool:
-    """Return whether an optimizer, such as Muon, takes other steps on small arrays if it gets matrices transposed."""
-    random = np.random.default_rng(0)
-    params = jax.tree.map(lambda x: random.normal(size=(3, 12)[: x.ndim] + (2,) * (x.ndim - 2)).astype(x.dtype), shapes)
-
-    def take_steps(tree: ParameterTree) -> Any:
-        wrapped = with_parameter_tree(optimizer, tree)
-        state = wrapped.init(params)
-        return jax.lax.scan(lambda state, _: wrapped.update(params, state, params)[::-1], state, length=_STEPS)[1]
-
-    with contextlib.suppress(Exception):  # of any type, from an optimizer that needs the real shapes
-        traced = jax.jit(lambda: (take_steps(plain), take_steps(transposed))).trace()
-        if any(step.primitive.name == "random_bits" for step in walk_equations(open_program(traced))):
-            return False  # its noise would differ, but have the same distribution
-        first, second = map(jax.tree.leaves, traced.lower().compile()())
-        return not all(
-            np.allclose(a, b, rtol=1e-3, atol=1e-4 * np.abs(a).max()) for a, b in zip(first, second, strict=True)
-        )
-    return False
 
 
 def _choose_tree(responses: Mapping[ParameterTree, Mapping[str, float]], name: str) -> tuple[ParameterTree, list[str]]:

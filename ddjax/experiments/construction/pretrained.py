@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from ddjax.errors import InputError
-from ddjax.models.hub import is_pretrained, load_pretrained
-from ddjax.models.hub_files import Origin, TextOptions, pin_origins, resolve_place
+from ddjax.models import MODELS
+from ddjax.models.origins import Origin, TextOptions, is_pretrained, pin_origins, resolve_place
 from ddjax.registry import partition_spec
 from ddjax.settings.record import Record
 
@@ -15,7 +15,7 @@ from ddjax.settings.record import Record
 def record_models(settings: Record) -> dict[str, Any]:
     """Return the metadata `pretrained` of a run, with the `Origin` of each pretrained model; empty without any."""
     names = *list_models(settings.values()), settings.server_model, settings.second_model
-    origins = {name: load_pretrained(name).origin for name in names if is_pretrained(name)}
+    origins = {name: MODELS[name].pretrained.origin for name in names if is_pretrained(name)}
     records = {name: origin._asdict() | {"digests": dict(origin.digests)} for name, origin in origins.items()}
     return {"pretrained": records} if records else {}
 

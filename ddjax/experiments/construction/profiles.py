@@ -1,24 +1,19 @@
 """Hardware profiles for `--clock`: the compute speed, bandwidth, latency and power draw of the devices."""
 
-import re
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from ddjax.data.readers.csv_files import read_table
-from ddjax.data.tabular.columns import parse_columns
 from ddjax.errors import InputError
-from ddjax.registry import Entry, Registry, mark_as_builtin, number_in_range
-from ddjax.text.phrases import format_count
+from ddjax.registry import Entry, Registry, number_in_range
 
-_NUMBER = re.compile(r"\d[\d.,'’ ]*([eE][-+]?\d+)?")  # without a sign and without a unit
-_UPPER_LIMITS = {"gflops": 1e7, "upload_mbps": 1e6, "download_mbps": 1e6}  # larger values suggest a wrong unit
 _STREAM = 5  # number of the random stream of a run from which speeds are drawn
 _WALL_TIMES = ("train", "compile")  # `seconds_train` is the time that the simulation itself takes
 
 PROFILES: Registry[Entry] = Registry("profile")
+PROFILE_FILES: Registry[Entry] = Registry("profile file")  # `build` is `(path, devices) → Profile`
 
 
 class Profile(NamedTuple):
@@ -84,7 +79,6 @@ def lan() -> Profile:
 
 for _build in (phones, broadband, lan):
     PROFILES.add(Entry(_build.__name__, _build))
-mark_as_builtin()
 
 
 def simulated_cost_labels(columns: Iterable[str]) -> dict[str, str]:
@@ -119,7 +113,11 @@ def load_profiles(clock: str, devices: int, seed: int = 0) -> dict[str, Profile]
             raise InputError(
                 f"--clock={clock}: the name {name!r} is taken, so its result columns would be ambiguous; rename it"
             )
-        profiles[name] = read_profile(part, devices) if part in files else _spread_profile(part, devices, seed)
+        if part in files:
+            (reader,) = PROFILE_FILES.entries()
+            profiles[name] = reader.build(part, devices)
+        else:
+            profiles[name] = _spread_profile(part, devices, seed)
     return profiles
 
 
@@ -141,37 +139,3 @@ def _spread_profile(spec: str, devices: int, seed: int) -> Profile:
     computing, link = np.exp(spread * np.random.default_rng([seed, _STREAM]).normal(size=(devices, 2))).T
     speeds = {"upload_mbps": profile.upload_mbps * link, "download_mbps": profile.download_mbps * link}
     return profile._replace(gflops=profile.gflops * computing, jitter=jitter, **speeds)
-
-
-def read_profile(path: str, devices: int) -> Profile:
-    """Read a hardware profile from a table with a column per field of `Profile`.
-
-    The table has either one row per device, or a single row that applies to all devices.
-
-    Raises:
-      InputError: the file cannot be read, lacks a column, or has the wrong number of rows or an invalid value.
-    """
-    table = read_table(path).without_empty_rows()
-    names = [name.casefold() for name in table.names]
-    if wrong := [name for name in Profile._fields if names.count(name) != 1 and (name != "jitter" or name in names)]:
-        problem = "has several columns" if wrong[0] in names else "lacks the column"
-        raise InputError(f"{path} {problem} {wrong[0]!r}; a profile has: {', '.join(Profile._fields[:-1])}")
-    if table.rows not in (1, devices):
-        raise InputError(
-            f"{path} has {format_count(table.rows, 'row')}, but there are {devices} devices; write one row for each "
-            "device, or one for all"
-        )
-    spelled = {name.casefold(): name for name in table.names if name.casefold() in Profile._fields}
-    parsed = parse_columns(table, [*spelled.values()])
-    values: dict[str, Any] = {}
-    for name, column in spelled.items():
-        numbers = parsed[column].numbers
-        most = _UPPER_LIMITS.get(name)
-        values[name] = numbers.values
-        for row, (text, value) in enumerate(zip(table.texts(column), numbers.values, strict=True)):
-            if numbers.strange[row] or not _NUMBER.fullmatch(text) or (most and not 0 < value <= most):
-                accepted = f"above 0 and up to {most:,.0f}" if most else "of at least 0"
-                raise InputError(
-                    f"{path}: {table.at(row)} has {text!r} in {name!r}, but a plain number {accepted} is needed there"
-                )
-    return Profile(**values)

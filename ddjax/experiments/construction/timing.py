@@ -11,7 +11,7 @@ import numpy as np
 from ddjax.algorithms import CONSENSUS
 from ddjax.algorithms.consensus.dry_runs import DryRuns, RuleOutline
 from ddjax.algorithms.consensus.rule import STEP_SIZE, find_rule
-from ddjax.algorithms.protocols.stages import Transfer, Work
+from ddjax.algorithms.stages import Transfer, Work
 from ddjax.backend.footprint import matmul_flops
 from ddjax.backend.mistakes import explain_mistakes
 from ddjax.experiments.construction.factory import build_mixer, collect_hyperparameters

@@ -20,7 +20,7 @@ from ddjax.models.flax.conventions import (
     set_flag_fields,
 )
 from ddjax.models.flax.functional import MUTABLE, FunctionalModule, check_collections
-from ddjax.models.normalization import BatchNorm, intercept_batch_norm
+from ddjax.models.normalization import intercept_batch_norm, with_example_weights
 from ddjax.models.parameters import name_path, split_complex
 from ddjax.models.views import OnView
 from ddjax.stacked import mark_statistics
@@ -85,7 +85,7 @@ class SplitModule:
                 )
             is_plain_batch_norm = isinstance(layer, nnx.BatchNorm) and type(layer).__call__ is nnx.BatchNorm.__call__
             if is_plain_batch_norm:
-                layer.__class__ = BatchNorm  # which leaves out padding
+                layer.__class__ = with_example_weights(type(layer))  # which leaves out padding
         # A disabled Dropout layer that can get no key must stay disabled in training.
         layers = [layer for _, layer in nnx.iter_modules(module) if takes_keys or not _is_disabled_dropout(layer)]
         self._definitions = {}

@@ -21,7 +21,7 @@ from ddjax.backend.unstable import (
     open_program,
 )
 from ddjax.models.kernels import operations as kernels
-from ddjax.models.pytorch.pooling import window_maxima, window_sums
+from ddjax.models.windows import window_maxima, window_sums
 
 
 def call_with_substitutes(function: Callable, convolve: Callable, *arguments: Any) -> Any:

@@ -21,7 +21,6 @@ from ddjax.data import DATASETS, PARTITIONS
 from ddjax.data.copies import find_copies
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.preprocessing.scaling import by_column
-from ddjax.data.readers.folder_levels import are_owner_names
 from ddjax.data.references import find_test_inputs
 from ddjax.experiments.construction.inputs import weight_files
 from ddjax.experiments.construction.weights import read_schema
@@ -29,8 +28,8 @@ from ddjax.learning import OPTIMIZERS
 from ddjax.mixing import COMPRESSORS, MIXERS
 from ddjax.mixing.predictions import choose_answer_compressor
 from ddjax.models import MODELS
-from ddjax.models.hub import is_pretrained
 from ddjax.models.linear import LINEAR_MODELS
+from ddjax.models.origins import is_pretrained
 from ddjax.networks import TOPOLOGIES
 from ddjax.registry import Registry
 from ddjax.schedules import SCHEDULES
@@ -217,7 +216,11 @@ def _counts_ngrams(run: _Run) -> bool:
 
 def _has_owners_as_classes(run: _Run) -> bool:
     is_folder = run["dataset"] in run.data.get("files", ()) and not Path(run["dataset"]).suffix
-    return bool(is_folder and run.data.get("classes") and are_owner_names(run.data["classes"]))
+    if not (is_folder and run.data.get("classes")):
+        return False
+    from ddjax.extensions.readers.folder_levels import are_owner_names
+
+    return are_owner_names(run.data["classes"])
 
 
 def _has_rate_of_devices(run: _Run) -> bool:
@@ -359,9 +362,24 @@ def _sends_parameters(run: _Run) -> bool:
     return not entry or entry.offers == "parameters" or bool(run["parameters_every"])
 
 
-def _applies_muon_to_dense_layers(run: _Run) -> bool:
+def _describe_optimizers(run: _Run) -> str:
+    """Return a text, in lower case, with the names of all functions of which a user's optimizers consist."""
     optimizers = [record for label, record in run.config.get("identities", {}).items() if "optimizer" in label]
-    return "muon" in repr([run["optimizer"], optimizers]).lower() and not run.has_own("models", MODELS)
+    return repr([run["optimizer"], optimizers]).lower()
+
+
+def _applies_muon_to_dense_layers(run: _Run) -> bool:
+    return "muon" in _describe_optimizers(run) and not run.has_own("models", MODELS)
+
+
+def _hides_transposed_matrices_from_muon(run: _Run) -> bool:
+    """Return whether Muon had a PyTorch model, or a wrapper that hid from 0.15 that it needs the layout of Flax."""
+    optimizers = _describe_optimizers(run)
+    models = [record for label, record in run.config.get("identities", {}).items() if label.startswith("model")]
+    is_torch = is_pretrained(run["models"]) or any("torch" in record.get("versions", ()) for record in models)
+    may_be_torch = is_torch or bool(run.config["include"] and run.has_own("models", MODELS))
+    is_wrapped = re.search("multisteps|apply_every|noise", optimizers) and not run.has_own("models", MODELS)
+    return "muon" in optimizers and bool(may_be_torch or is_wrapped)
 
 
 def _tests_on_copies(run: _Run) -> bool:
@@ -911,4 +929,5 @@ _CORRECTIONS = (
         "with the random generator unsafe_rbg, devices shared their noise, so its models must not be published",
         lambda run: run["epsilon"] and run.config.get("prng", {}).get("jax_default_prng_impl") == "unsafe_rbg",
     ),
+    Correction(16, "Muon may have scaled its steps for transposed matrices", _hides_transposed_matrices_from_muon),
 )

@@ -17,7 +17,6 @@ from ddjax.data.dataset import Dataset
 from ddjax.data.digests import digest_files, digest_path, is_hidden, list_hashed_files
 from ddjax.data.partitioning.partitions import index_file
 from ddjax.data.quadratics import DEPENDS_ON_PROCESSOR
-from ddjax.data.readers.tfds.locations import locate_dataset
 from ddjax.data.references import find_test_inputs
 from ddjax.errors import InputError
 from ddjax.experiments.construction import execution
@@ -121,6 +120,8 @@ def is_misread(config: Mapping[str, Any]) -> bool:
     flags = config["flags"]
     try:
         if flags["dataset"].startswith("tfds:"):
+            from ddjax.extensions.readers.tfds.locations import locate_dataset
+
             locate_dataset(flags["dataset"].removeprefix("tfds:"), flags["data_dir"], prepares=False)
         return is_read_differently(config, _restore_settings(config))
     except InputError, OSError:

@@ -21,9 +21,8 @@ from ddjax.experiments.construction.pretrained import list_models
 from ddjax.experiments.construction.rules import imply_again
 from ddjax.experiments.file_names import CONFIG
 from ddjax.models import ADAPTERS
-from ddjax.models.hub import is_pretrained
-from ddjax.models.hub_files import resolve_place
 from ddjax.models.linear import LINEAR_MODELS
+from ddjax.models.origins import is_pretrained, resolve_place
 from ddjax.registry import BoundSpec, NamedObject
 from ddjax.settings.parameters import ADDED_SETTINGS, list_selected_entries, select_parameters
 from ddjax.settings.record import DEFAULTS, Decision, Origin, Record, is_automatic
@@ -198,7 +197,7 @@ def _bind_adapters(spec: str) -> str:
 
 
 def _make_peft_adapters(rank: int) -> Any:
-    from ddjax.models.pytorch.adapters import with_lora  # needs PyTorch
+    from ddjax.extensions.pytorch.adapters import with_lora  # needs PyTorch
 
     return lambda module, is_drawn: with_lora(module, is_drawn, rank, peft_only=True)
 

@@ -6,8 +6,8 @@ from testlib.commands import FAST, call, rows, settings, summary
 
 from ddjax.data.partitioning.local_tests import hold_out_local_tests
 from ddjax.experiments import build
-from ddjax.experiments.after_training.audit import run_membership_audit
-from ddjax.experiments.after_training.canaries import canary_epsilon_bound
+from ddjax.extensions.measurements.audit import run_membership_audit
+from ddjax.extensions.measurements.canaries import canary_epsilon_bound
 
 FAST_LEARNING = ["--learning_rate=0.3", "--distillation_weight=1", "--rounds=200"]
 

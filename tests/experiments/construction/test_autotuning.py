@@ -16,9 +16,9 @@ from ddjax.errors import InputError
 from ddjax.experiments import Settings, build
 from ddjax.experiments.construction import autotuning
 from ddjax.experiments.construction.autotuning import TuningOptions
+from ddjax.runs import single_run as training
 from ddjax.settings.record import Record
 from ddjax.simulation import Progress
-from ddjax.training import single_run as training
 
 SMALL = Settings(
     algorithm="dsgd", models="linear", devices=4, dataset="synthetic_classification", examples_per_device=20, rounds=4

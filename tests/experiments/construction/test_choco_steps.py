@@ -4,10 +4,10 @@ import jax
 import numpy as np
 import pytest
 
-from ddjax.descriptions.overview import describe_experiment
 from ddjax.experiments import build
 from ddjax.experiments.weaknesses import describe_weaknesses
 from ddjax.mixing import COMPRESSORS
+from ddjax.runs.descriptions.overview import describe_experiment
 
 RUN = {"algorithm": "choco", "models": "linear", "devices": 9, "learning_rate": 0.1}
 PARAMETERS = 650

@@ -15,7 +15,7 @@ from ddjax.cli import features, predict
 from ddjax.errors import InputError
 from ddjax.experiments.construction.inputs import load_device_dataset
 from ddjax.experiments.construction.pretrained import record_models, use_recorded
-from ddjax.models import hub
+from ddjax.extensions.pretrained import hub
 from ddjax.storage.migration.runs import upgrade_config
 
 torch = pytest.importorskip("torch")
@@ -43,7 +43,7 @@ def save_bert(folder, words=("good", "bad")):
 
 @pytest.mark.second_tier("integration")
 def test_a_run_finds_its_model_and_refuses_another_tokenizer(tmp_path, monkeypatch, capsys):
-    from ddjax.models.pytorch.fine_tuned import FineTuned
+    from ddjax.extensions.pytorch.fine_tuned import FineTuned
 
     save_bert("tiny")
     flags = ["--dataset=texts.npz", "--algorithm=fedavg", "--devices=2", "--eval_every=1", "--checkpoint_every=1"]
@@ -146,7 +146,7 @@ def test_texts_get_the_prefix_of_their_model(name, capsys):
 
 @pytest.mark.parametrize("kind", ["ViT", "ConvNext", "EfficientNet", "MobileViT"])
 def test_fine_tuning_gets_the_pixels_of_the_processor(kind):
-    from ddjax.models.pytorch.fine_tuned import FineTuned
+    from ddjax.extensions.pytorch.fine_tuned import FineTuned
 
     torch.manual_seed(0)
     config = transformers.ResNetConfig(embedding_size=4, hidden_sizes=[4], depths=[1])

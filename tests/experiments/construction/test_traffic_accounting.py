@@ -6,9 +6,9 @@ from testlib.commands import settings
 from testlib.small import close, compressor
 
 import ddjax
-from ddjax.descriptions.messages import message_lines
 from ddjax.errors import InputError
 from ddjax.experiments import build
+from ddjax.runs.descriptions.messages import message_lines
 
 IMAGES, PIXELS = 359, 64  # a quarter of the digits, and the bytes of one
 LEARNING_FROM_IT = (

@@ -13,8 +13,8 @@ from flax import nnx
 from testlib.released_files import remove_checksums
 
 import ddjax
-from ddjax.hashing import libraries
-from ddjax.hashing.identity import identify
+from ddjax.backend.hashing import libraries
+from ddjax.backend.hashing.identity import identify
 
 X = np.random.default_rng(0).normal(size=(90, 4)).astype(np.float32)
 Y = (X[:, 0] > 0).astype(int)

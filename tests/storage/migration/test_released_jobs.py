@@ -12,8 +12,8 @@ import pytest
 from testlib.released_files import copied, unpacked
 
 import ddjax
+from ddjax.backend.hashing.identity import identify
 from ddjax.cli import report
-from ddjax.hashing.identity import identify
 from ddjax.mixing.compression import top_k
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sketched")]

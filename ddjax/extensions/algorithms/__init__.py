@@ -1,0 +1,1 @@
+"""The algorithms other than distillation, local training, D-SGD and FedAvg; each file registers its own."""

@@ -1,0 +1,1 @@
+"""Readers of files, folders and named datasets; each registers an entry in `DATASETS`."""

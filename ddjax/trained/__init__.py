@@ -1,1 +1,0 @@
-"""Trained models of a run: how they are stored, and how they predict."""

@@ -1,1 +1,0 @@
-"""A single run from start to end, with its folder, its checkpoints and its figures."""
