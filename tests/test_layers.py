@@ -13,11 +13,11 @@ import ddjax
 
 PACKAGE = Path(ddjax.__file__).parent
 TEMPLATE = PACKAGE / "cli/template"  # files for `ddjax new`, which nothing imports
-# Subpackages and top-level modules. Those on one line may import one another.
+# Subpackages, their parts, and top-level modules. Those on one line may import one another.
 LAYERS = (
-    ("types", "errors", "text", "version", "calls"),
+    ("types", "errors", "text", "version", "calls", "manifest"),
     ("registry", "stacked", "schedules", "backend"),
-    ("networks", "mixing", "models", "hashing"),
+    ("networks", "mixing", "models", "backend.hashing"),
     ("learning",),
     ("data",),
     ("theory",),
@@ -25,18 +25,19 @@ LAYERS = (
     ("simulation",),
     ("settings", "testing"),
     ("experiments",),
-    ("changes",),
+    ("storage.changes",),
     ("storage",),
-    ("descriptions", "figures"),
-    ("trained", "training"),
+    ("runs.descriptions", "reports.figures"),
+    ("runs",),
     ("sweeps",),
     ("studies",),
-    ("reports", "benchmarks"),
-    ("terminal",),
+    ("reports", "extensions"),
+    ("api.terminal",),
     ("cli", "api"),
     ("__main__",),
 )
-SILENT = {name for layer in LAYERS[8:-3] for name in layer}
+RANKS = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
+SILENT = range(RANKS["settings"], RANKS["api.terminal"])
 # Pronouns, participles and the like do not say what a variable holds.
 VAGUE = re.compile(
     "found|each|own|there|told|some|whole|known|asked|given|kept|one|wanted|here|now|this|that|these|those|said|meant|"
@@ -83,24 +84,44 @@ def files():
     return sorted(path for path in PACKAGE.rglob("*.py") if path != PACKAGE / "__init__.py" and path.parent != TEMPLATE)
 
 
+def find_rank(parts):
+    """Return the layer of a module, given the parts of its name after `ddjax`."""
+    return RANKS.get(".".join(parts[:2]), RANKS.get(parts[0], 0))
+
+
 @pytest.mark.slow
 def test_each_layer_imports_only_from_those_before_it():
-    rank = {name: rank for rank, layer in enumerate(LAYERS) for name in layer}
     violations = []
     for path in files():
-        limit = rank[path.relative_to(PACKAGE).with_suffix("").parts[0]]
-        packages = {module.split(".")[1] for module in imports(path) if module.startswith("ddjax.")}
-        violations += [f"{path.relative_to(PACKAGE)}: {name}" for name in packages if rank.get(name, 0) > limit]
+        limit = find_rank(path.relative_to(PACKAGE).with_suffix("").parts)
+        modules = {module for module in imports(path) if module.startswith("ddjax.")}
+        if path == PACKAGE / "manifest.py" or path.parent == PACKAGE / "storage/migration":
+            modules = {module for module in modules if not module.startswith("ddjax.extensions.")}
+        violations += [f"{path}: {module}" for module in modules if find_rank(module.split(".")[1:]) > limit]
     assert violations == []
 
 
+def test_only_the_manifest_the_commands_and_the_migration_mention_an_extension():
+    allowed = [PACKAGE / name for name in ("extensions", "manifest.py", "cli", "storage/migration")]
+    for path in PACKAGE.rglob("*.py"):
+        is_allowed = any(map(path.is_relative_to, allowed))
+        assert is_allowed or not re.search(r"ddjax[./]extensions|`extensions/", path.read_text("utf-8")), path
+
+
+def test_at_most_five_files_make_or_derive_a_learner():
+    pattern = re.compile(r"\bLearner\(|learner(, \w+\))?\._replace\(")
+    makers = [path.name for path in files() if path.name != "types.py" and pattern.search(path.read_text("utf-8"))]
+    assert "supervised.py" in makers
+    assert len(makers) <= 5, makers
+
+
 def test_the_python_functions_do_not_import_the_commands():
-    for path in (PACKAGE / "api").glob("*.py"):
+    for path in (PACKAGE / "api").rglob("*.py"):
         assert not any(module.startswith("ddjax.cli") for module in imports(path)), path
 
 
 def test_only_the_code_that_opens_folders_knows_earlier_releases():
-    readers = {"figures", "migration", "reports", "storage", "studies", "sweeps", "trained"}
+    readers = {"migration", "reports", "runs", "storage", "studies", "sweeps"}
     for path in files():
         if any(module.startswith("ddjax.storage.migration") for module in imports(path)):
             assert readers & {*path.relative_to(PACKAGE).parts}, path
@@ -109,10 +130,11 @@ def test_only_the_code_that_opens_folders_knows_earlier_releases():
 def test_no_files_import_each_other():
     modules = {".".join(("ddjax", *path.relative_to(PACKAGE).with_suffix("").parts)): path for path in files()}
     graph = {name: modules.keys() & imports(path) for name, path in modules.items()}
+    graph["ddjax.manifest"] = set()  # only type checkers follow its imports
     assert {*graphlib.TopologicalSorter(graph).static_order()} == {*modules}
 
 
-FLAG_READER = PACKAGE / "hashing/read_flags.py"  # it looks at the flags of a user's script, and defines none
+FLAG_READER = PACKAGE / "backend/hashing/read_flags.py"  # it looks at the flags of a user's script, and defines none
 
 
 def test_absl_is_imported_only_to_parse_and_to_compare_flags():
@@ -123,7 +145,7 @@ def test_absl_is_imported_only_to_parse_and_to_compare_flags():
 
 def test_experiments_neither_print_nor_know_the_commands():
     for path in files():
-        if path.relative_to(PACKAGE).parts[0] in SILENT:
+        if find_rank(path.relative_to(PACKAGE).with_suffix("").parts) in SILENT:
             assert not any(module.startswith("tqdm") for module in imports(path)), path
             assert "print" not in {getattr(node, "id", "") for node in ast.walk(ast.parse(path.read_text("utf-8")))}, (
                 path

@@ -80,33 +80,33 @@ class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     coin_probability: Numbers
     memory_step_size: Numbers
     momentum: Numbers
-    message_fraction: Numbers
-    schedule_by_age: Switches
-    push_period: Integers
     message_delay: Integers
     proximal_weight: Numbers
     head_steps: Integers
     head: Sequence[Any] | float | Texts
-    server_step_size: Numbers
     client_selection: Texts
     server_optimizer: Any
     server_learning_rate: Numbers
     server_epsilon: Numbers
-    server_epochs: Integers
     extra_loss_weight: Numbers
-    contrastive_temperature: Numbers
-    mutual_weight: Numbers
+    update_clipping_norm: Numbers
     sharing_rate: Numbers
+    ridge: Numbers
     divergence_threshold: Numbers
     balancing: Texts
     check_every: Integers
-    ridge: Numbers
-    update_clipping_norm: Numbers
+    server_epochs: Integers
+    mutual_weight: Numbers
+    message_fraction: Numbers
+    schedule_by_age: Switches
+    push_period: Integers
+    contrastive_temperature: Numbers
+    server_step_size: Numbers
     concurrency: Integers
     buffer_size: Integers
-    staleness_weight: Texts
     deadline: Numbers
     over_selection: Numbers
+    staleness_weight: Texts
     consensus: Any
     consensus_step_size: Any
     consensus_step_size_schedule: Any
@@ -121,21 +121,21 @@ class _Keywords[Integers, Numbers, Texts, Switches](TypedDict, total=False):
     proxy: Any
     server_model: Any
     second_model: Any
-    ablate: Sequence[Any] | float | Texts
     views: Texts
-    fit_iterations: Integers
     distillation_epochs: Integers
     pretraining_steps: Integers
     warmup_steps: Integers
-    sharpening_temperature: Numbers
-    knowledge_step_size: Numbers
-    knowledge_penalty: Numbers
-    homogenize_after: Integers
-    detector: Texts
-    confidence_threshold: Numbers
     reference_batch_size: Integers
     draws_per_example: Integers
     send_whole_reference: Switches
+    sharpening_temperature: Numbers
+    ablate: Sequence[Any] | float | Texts
+    homogenize_after: Integers
+    detector: Texts
+    confidence_threshold: Numbers
+    knowledge_step_size: Numbers
+    knowledge_penalty: Numbers
+    fit_iterations: Integers
     loss: Any
     optimizer: Any
     learning_rate: Any

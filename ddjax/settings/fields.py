@@ -263,8 +263,10 @@ def add_extension_settings[T](settings: type[T]) -> type[T]:
     """
     annotations = {**settings.__annotations__}
     for name, about in manifest.SETTINGS.items():
-        objects = {"role": Role[about["role"]], "registry": about.get("registry") and find_registry(about["registry"])}
-        setattr(settings, name, setting(**about | objects))
+        arguments = about | {"role": Role[about["role"]]}
+        if "registry" in about:
+            arguments["registry"] = find_registry(about["registry"])
+        setattr(settings, name, setting(**arguments))
         annotations[name] = type(about["default"])
     sections = {name: getattr(settings, name).metadata.get("section") for name in annotations}
     order = [*dict.fromkeys(sections.values())]

@@ -59,4 +59,4 @@ def base_settings(algorithm, **changes):
 
 def distinct_algorithms():
     """List one algorithm for each function that builds algorithms."""
-    return [*{entry.build: name for name, entry in reversed(ALGORITHMS.own.items())}.values()][::-1]
+    return [*{entry.build: name for name, entry in reversed([*ALGORITHMS.own.items()])}.values()][::-1]

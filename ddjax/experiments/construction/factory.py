@@ -80,7 +80,7 @@ from ddjax.types import Algorithm, Learner, Mixer, Problem, working_dtype
 
 Hyperparameters = Mapping[str, Any]
 OPTIONAL = select_fields(lambda field: field.is_omitted_at_zero).keys()
-_BUILT = select_fields(lambda field: field.registry if field.is_built else None)
+_BUILT: dict[str, Any] = select_fields(lambda field: field.registry if field.is_built else None)
 L2_PENALTY = "L2 penalty"  # key of the weight decay among the hyperparameters if it is a part of the loss
 _PROBED_ROUNDS = 4096  # at most, in the search for the end of a warm-up
 
