@@ -15,17 +15,15 @@ PREFIX = "ddjax.extensions."
 
 
 def import_extensions():
-    """Import the modules that register an entry, and return them in the order of their names."""
+    """Import all modules in the order of their names, except any that need a missing extra."""
     modules = []
-    for path in sorted(FILE.parent.glob("extensions/**/*.py")):
-        if any(map(registers_entry, ast.walk(ast.parse(path.read_bytes())))):
+    for path in sorted(FILE.parent.glob("extensions/**/[!_]*.py")):
+        try:
             modules.append(importlib.import_module(".".join(path.relative_to(FILE.parents[1]).with_suffix("").parts)))
+        except ModuleNotFoundError as error:
+            if error.name.startswith("ddjax"):
+                raise
     return modules
-
-
-def registers_entry(node):
-    """Return whether a node of the syntax tree is like `ALGORITHMS.add`; other modules may need PyTorch."""
-    return isinstance(node, ast.Attribute) and node.attr == "add" and getattr(node.value, "id", "").isupper()
 
 
 def summarize_entry(entry, module):

@@ -50,7 +50,7 @@ class RunState:
     finished: bool = False
     name: str = ""
     _snapshot: Any = dataclasses.field(default=None, repr=False)
-    _callbacks: dict[str, Any] = dataclasses.field(default_factory=dict, repr=False)  # see `changes.column_writers`
+    _callbacks: dict[str, Any] = dataclasses.field(default_factory=dict, repr=False)  # see `storage.changes`
 
     @property
     def snapshot(self) -> Snapshot:

@@ -59,7 +59,7 @@ class Evaluation(NamedTuple):
       average_score: test metric of the model with the devices' averaged parameters; `None` if devices do not average
         their parameters.
       measured: results, by name, of the measurements that an `Experiment` takes after its last round (see
-        `experiments.options.measurements`).
+        `settings.measurements`).
       further_scores: additional scores `[N]` of the devices by name, such as `balanced_accuracy` or `r2` (see
         `metrics.additional_scores`).
       activity: statistics of the devices' local training jobs since round 0; empty unless the run is asynchronous or

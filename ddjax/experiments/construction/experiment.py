@@ -114,7 +114,7 @@ class Experiment(NamedTuple):
       private_steps: number of DP-SGD steps of a device in the whole run, for which the noise is calibrated.
       secret: 64 random bits that replace the seed in training, so that nobody can compute the noise of differential
         privacy; `None` if training follows the seed. They are never stored.
-      recipe: what the algorithm was built from, with which `changes.traces` builds and traces it again.
+      recipe: what the algorithm was built from, with which `storage.changes` builds and traces it again.
     """
 
     record: Record
