@@ -500,6 +500,9 @@ class _Builtins[E: Entry](Mapping[str, E]):
         of_core = [name for name in [*self.loaded] if name not in self.listed]
         return iter([*of_core, *self.listed])
 
+    def __reversed__(self) -> Iterator[str]:  # type: ignore[override]
+        return reversed([*self])
+
     def __len__(self) -> int:
         return len(self.loaded.keys() | self.listed.keys())
 

@@ -69,9 +69,14 @@ def _list_builtin_parameters(entry: ConfiguredEntry) -> dict[str, Field]:
 
 
 @functools.cache
-def _list_shipped_parameters() -> tuple[Field, ...]:
-    entries = [entry for registry in dict.fromkeys(_SELECTING.values()) for entry in registry.summarize(builtin=True)]
-    return tuple(field for entry in entries for field in _list_builtin_parameters(entry).values())
+def _list_shipped_parameters() -> list[tuple[Registry, str, Field]]:
+    """List the registry, the name of the entry and the field, for each parameter of ddjax's own entries."""
+    return [
+        (registry, entry.name, field)
+        for registry in dict.fromkeys(_SELECTING.values())
+        for entry in registry.summarize(builtin=True)
+        for field in _list_builtin_parameters(entry).values()
+    ]
 
 
 def make_key(name: str, settings: Any) -> str:
@@ -151,7 +156,8 @@ def list_parameter_fields(settings: type) -> dict[str, Field]:
     entries = [(entry, registry) for registry in dict.fromkeys(_SELECTING.values()) for entry in registry.additions()]
     entries += [(entry, ALGORITHMS) for entry in _offered.get()]
     fields = [field for pair in entries if pair[0].parameters for field in list_entry_fields(*pair).values()]
-    return _merge_fields(settings, (*_list_shipped_parameters(), *fields), tuple(ADDED_SETTINGS.values()))
+    shipped = [field for registry, name, field in _list_shipped_parameters() if registry.is_builtin(name)]
+    return _merge_fields(settings, (*shipped, *fields), tuple(ADDED_SETTINGS.values()))
 
 
 @functools.lru_cache(maxsize=16)
@@ -195,7 +201,7 @@ def setting_fields(settings: Any) -> dict[str, Field]:
 def list_shipped_fields(settings: type) -> dict[str, Field]:
     """Return `builtin_fields`, followed by the parameters of ddjax's own entries if `settings` takes parameters."""
     parameters = _list_shipped_parameters() if hasattr(settings, "added") else ()
-    return builtin_fields(settings) | {field.name: field for field in parameters}
+    return builtin_fields(settings) | {field.name: field for *_, field in parameters}
 
 
 def describe_undeclared_argument(name: str, algorithm: Any = None) -> str:

@@ -29,7 +29,7 @@ def test_only_the_backend_asks_for_the_name_of_a_platform():
     package = Path(ddjax.__file__).parent
     questions = {"platform", "default_backend", "find_platform", "find_hardware", "HARDWARE"}
     for path in package.rglob("*.py"):
-        if path.relative_to(package).parts[0] in ("backend", "benchmarks"):
+        if path.is_relative_to(package / "backend") or path.is_relative_to(package / "extensions/benchmarks"):
             continue
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             place = f"{path}:{getattr(node, 'lineno', 0)}"

@@ -7,6 +7,7 @@ import pytest
 
 import ddjax
 from ddjax.data.encoder_records import FeatureExtractor
+from ddjax.extensions.pretrained.extraction import load_extractor
 from ddjax.extensions.pretrained.hub import Pretrained
 
 torch = pytest.importorskip("torch")
@@ -48,7 +49,7 @@ def assert_features(folder, text, expected):
     """Compare the features of a model, and those that it gives when it is restored from its record."""
     model = Pretrained(str(folder))
     origin = json.loads(json.dumps(model.origin))
-    restored = FeatureExtractor(str(folder), "texts", 0, {"inputs": {}}, {}, origin).load_model()
+    restored = load_extractor(FeatureExtractor(str(folder), "texts", 0, {"inputs": {}}, {}, origin))
     for compute in (model.features, restored):
         np.testing.assert_allclose(compute([text, "dog"])[0], expected, atol=1e-5)
 

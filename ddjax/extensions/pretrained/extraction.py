@@ -56,7 +56,9 @@ class _Extraction(NamedTuple):
             elif channels_first(x.shape):
                 x = np.moveaxis(x, 1, -1)
         with Bar(total=len(encoders) * len(x), desc="features", unit=" examples", delay=5, leave=False) as bar:
-            parts = [compute_features(_load_model(encoder), kind, encoder.scale, x, bar.update) for encoder in encoders]
+            parts = [
+                compute_features(load_extractor(encoder), kind, encoder.scale, x, bar.update) for encoder in encoders
+            ]
         return Encoded(np.hstack(parts), notes, used)
 
     def measure_raw(self, examples: Any, options: ReadOptions) -> float:
@@ -71,7 +73,7 @@ class _Extraction(NamedTuple):
         return measure_raw_bytes(extractor.kind, select_arrays(examples, fitted.raw, options)[0].x)
 
 
-def _load_model(extractor: FeatureExtractor) -> Callable[[Sequence[Any]], np.ndarray]:
+def load_extractor(extractor: FeatureExtractor) -> Callable[[Sequence[Any]], np.ndarray]:
     """Return a function that computes the features `[B, D]` of `B` raw examples.
 
     Raises:

@@ -154,7 +154,9 @@ def _compare_identity(code: Code, record: Mapping[str, Any], since: str) -> Verd
         parts = {name: digest for name, digest in parts.items() if name in common or not name.startswith(OWN)}
         stored = {name: digest for name, digest in stored.items() if name in common or not name.startswith(OWN)}
     changed = _list_changed_parts(stored, parts) or _list_replaced(record["definitions"], code.identity.definitions)
-    if upgrades and not changed:
+    # Many commits have the same version, and ddjax's own functions may have moved between them.
+    has_moved = any(name.startswith("ddjax.") for name in {*record["definitions"]} - {*code.identity.definitions})
+    if (upgrades or has_moved) and not changed:
         return _accept(code, upgrades, "its own code" if ignores_bytecode else "")
     where = changed[-1].removeprefix(OWN) if changed else "its structure"
     if upgrades:
