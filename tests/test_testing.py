@@ -90,6 +90,7 @@ def low_rank(input_shape, outputs, activation, rngs):
     return LowRank()
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("name", sample(NAMES, 2, slow=4, part="training"))
 def test_every_algorithm_passes(name):
     stochastic = "column" if name == "push_sum" else "doubly"

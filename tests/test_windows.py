@@ -106,6 +106,7 @@ def test_figures_show_the_newest_rows_of_locked_tables(tmp_path):
     np.testing.assert_array_equal(newest.links[1], 2 * stale.links[1])
 
 
+@pytest.mark.second_tier("integration")
 def test_models_whose_names_differ_in_case_are_both_kept_and_predict_labels_in_any_alphabet(tmp_path):
     class Linear(nn.Module):
         @nn.compact

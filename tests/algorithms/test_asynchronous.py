@@ -134,6 +134,7 @@ def test_fedbuff_with_equal_devices_and_a_full_buffer_is_fedavg():
     assert buffered.activity.largest_staleness == 0
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_limited_concurrency_keeps_so_many_distinct_devices_busy_and_draws_them_uniformly():
     problem = timed(small_problem(), jitter=0.3)
     last, states = rounds(ddjax.fedbuff(make_learners(local_steps=STEPS), concurrency=2, buffer_size=10), problem, 50)
@@ -221,6 +222,7 @@ def test_async_distillation_is_the_event_loop(graph, product):
     close((joined(last.devices[0].params), last.estimate), (np.stack(models), z), 1e-9)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(("awaited", "seconds"), [(6, 3.5), (3, np.inf), (5, 4.0), (6, 100.0)])
 def test_a_server_ignores_late_devices_but_counts_what_they_cost(awaited, seconds):
     problem, population = timed(small_problem()), make_learners(local_steps=STEPS)
@@ -263,6 +265,7 @@ def test_a_resumed_run_is_identical_to_the_bit(options, tmp_path):
         plot(tmp_path / "curves.png", [tmp_path / "a"], "lan")
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_run_without_a_clock_says_which_it_takes_and_draws_its_timeline(tmp_path, capsys, pictures):
     ddjax.train(**SMALL | {"verbose": True}, algorithm="fedasync", output_dir=tmp_path)
     assert "clock='phones:1', because" in capsys.readouterr().out

@@ -65,6 +65,7 @@ def normalizing(rngs):
     return nnx.Sequential(*layers)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("name", ["augmented", "neighbors"])
 def test_copies_of_one_model_with_batch_norm_have_nothing_to_teach_each_other(name):
     """The running statistics are far from those of the reference minibatch, so evaluation mode would disagree."""
@@ -82,6 +83,7 @@ def test_copies_of_one_model_with_batch_norm_have_nothing_to_teach_each_other(na
     close(info.distillation_loss, 0, 1e-6)
 
 
+@pytest.mark.second_tier("extensions")
 def test_image_views_move_pixels_and_invent_none():
     images = jnp.arange(1.0, 1 + 6 * 64).reshape(6, 8, 8, 1)
     views = VIEWS["images"].build()(jax.random.key(0), PROBLEM._replace(reference=images), 6)
@@ -91,6 +93,7 @@ def test_image_views_move_pixels_and_invent_none():
     assert max(len({*row} - {0}) for row in sources) == 2  # a patch of one other image, and the padding
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(("models", "views"), [("cnn", "images"), ("cnn:2+mlp:2", "mixtures"), ("linear", "mixtures")])
 def test_only_convolutional_models_get_shifted_images(models, views):
     experiment = build(Settings(algorithm="augmented_distillation", dataset="digits", devices=4, models=models))
@@ -102,6 +105,7 @@ def test_a_mixer_that_needs_a_running_value_is_refused():
         augmented(make_learners(), ddjax.push_sum())
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_weight_grows_with_the_root_of_the_number_of_classes():
     """With 40 classes, a round is the private step plus twice the weight times the gradient of the divergence."""
     data = ddjax.load_dataset("synthetic_classification:40:3", devices=2, train=400)
@@ -118,6 +122,7 @@ def test_the_weight_grows_with_the_root_of_the_number_of_classes():
     np.testing.assert_allclose(difference, expected, atol=0.02 * np.abs(expected).max())
 
 
+@pytest.mark.second_tier("extensions")
 def test_adaptive_mixing_weighs_neighbours_by_their_distance_on_new_inputs():
     mixer, x = ddjax.adaptive(forgetting=1.0), np.array([0.0, 1.0, 3.0], np.float32).reshape(3, 1, 1)
     network = ddjax.build_topology("complete", 3).network.at_round(jax.random.key(0), 0)
@@ -125,6 +130,7 @@ def test_adaptive_mixing_weighs_neighbours_by_their_distance_on_new_inputs():
     assert mixed[0].item() == pytest.approx(2 / 3 * (1 / 1 + 3 / 9) / (1 / 1 + 1 / 9))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("algorithm", ["augmented_distillation", "dual_distillation"])
 def test_adaptive_mixing_learns_the_distances_of_all_links(algorithm):
     simulation, key = build(**base_settings(algorithm, mixing="adaptive")).simulation, jax.random.key(0)

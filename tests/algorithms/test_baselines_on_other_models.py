@@ -26,6 +26,7 @@ class Net(nn.Module):
         return self.classifier(self.body(x)).log_softmax(1)
 
 
+@pytest.mark.second_tier("extensions")
 def test_features_are_what_pytorch_passes_to_the_last_layer():
     learner = ddjax.supervised_learner(ddjax.build_model(Net, (64,), 10), optax.sgd(0.1))
     params, x = learner.init(jax.random.key(0)).params, np.random.default_rng(0).normal(size=(24, 64)).astype("f")

@@ -65,6 +65,7 @@ def test_co_regularization_ends():
         np.testing.assert_allclose(together[n], pooled, atol=1e-4)
 
 
+@pytest.mark.second_tier("extensions")
 def test_co_regularization_runs_as_a_system(problem):
     algorithm = ddjax.co_regularization(make_learners(), distillation_weight=1.0)
     state, history = ddjax.run(algorithm, problem, key=KEY, rounds=2, eval_every=1)

@@ -72,6 +72,7 @@ def wrap_gradient(population):
     return dataclasses.replace(population, groups=[g._replace(learner=wrap(g.learner)) for g in population.groups])
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_step_that_reuses_the_forward_pass_is_the_plain_step(problem):
     population = make_learners(("linear", "mlp"), chunk=2)

@@ -144,6 +144,7 @@ def test_a_protocol_that_bypasses_its_messages_is_refused(step, options, message
         build_protocol(step, **options)
 
 
+@pytest.mark.second_tier("extensions")
 def test_devices_may_be_evaluated_with_the_newest_model_of_the_server():
     @ddjax.protocol(reference="none", server_model="linear")
     def evaluated(state, net):
@@ -204,6 +205,7 @@ def test_a_message_costs_the_same_in_a_rule_and_in_a_protocol(convert, has_rows,
         assert build(**SMALL, **choice, compressor=compressor).run()[-1].bytes.total == 2 * 2 * N * size
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_reference_set_takes_time_and_energy_unless_it_is_not_read(tmp_path):
     profile = tmp_path / "slow.csv"
     profile.write_text("gflops,upload_mbps,download_mbps,latency_ms,compute_watts,radio_watts\n1,1,2,40,1,3\n", "utf-8")

@@ -125,6 +125,7 @@ def test_linear_devices_reach_the_logistic_regression_of_scikit_learn(float64):
     close(reached, np.broadcast_to(expected.coef_.T, reached.shape), 1e-7)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("size", [4, 40], ids=["fewer reference examples than inputs", "many more"])
 def test_one_bit_per_logit_reaches_the_same_logistic_regression(size, float64):
     problem = small_problem(partition="class_shares")
@@ -159,6 +160,7 @@ def test_only_linear_models_send_differences():
 SMALL = {"algorithm": "dual_distillation", "dataset": "synthetic_classification", "devices": 8, "rounds": 40}
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
@@ -184,6 +186,7 @@ def test_an_attack_reaches_devices_that_send_differences():
     assert attacked < honest
 
 
+@pytest.mark.second_tier("extensions")
 def test_duals_stay_zero_on_a_directed_graph_and_devices_still_agree():
     problem, population = small_problem("directed_ring"), make_learners(optimizer=optax.sgd(0.002))
     state = last_state(dual(population), problem, 1000)
@@ -210,6 +213,7 @@ def test_only_models_without_hidden_layers_are_linear_in_their_parameters():
     assert [is_linear_in_parameters(learner, x) for learner in learners] == [True, False]
 
 
+@pytest.mark.second_tier("extensions")
 def test_mixtures_have_the_mean_and_the_covariance_of_the_reference_set():
     inputs = 3 + np.random.default_rng(0).exponential(size=(4000, 2)) @ np.array([[1, 0.5], [0, 1]])
     mixtures = draw_mixtures(jax.random.key(0), small_problem()._replace(reference=jnp.asarray(inputs)), 4000)

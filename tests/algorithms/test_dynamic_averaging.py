@@ -72,6 +72,7 @@ def test_dynamic_averaging_is_the_algorithm_box_in_numpy(balancing):
     close(joined(state.devices[0].params), np.array(own), 1e-4)
 
 
+@pytest.mark.second_tier("extensions")
 def test_every_poll_is_answered_and_every_sender_gets_the_average(problem):
     algorithm = ddjax.dynamic_averaging(make_learners(), threshold=0.05)
     state, polled = algorithm.init(jax.random.key(0), problem), 0

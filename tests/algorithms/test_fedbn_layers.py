@@ -32,6 +32,7 @@ def test_slopes_in_flax_are_shared():
     assert count_sent(network) == LINEAR + 4
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_slopes_and_layer_scales_in_pytorch_are_shared():
     torch = pytest.importorskip("torch")

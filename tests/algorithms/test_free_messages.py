@@ -238,6 +238,7 @@ def test_a_mistaken_protocol_is_refused(name):
         check_protocol(MISTAKEN_PROTOCOLS[name])
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("name", HONEST_PROTOCOLS)
 def test_an_honest_protocol_is_accepted(name):
     assert check_protocol(HONEST_PROTOCOLS[name]).population.size == N

@@ -44,6 +44,7 @@ def keep_sums(send=None):
     return {"function": rule, "state": "mine weighted plain first"}
 
 
+@pytest.mark.second_tier("training")
 def test_a_device_gets_its_own_rows_first_and_the_compressed_rows_of_its_neighbors():
     problem = small_problem("star")
     uint8 = compressor("uint8")
@@ -75,6 +76,7 @@ def learn_from_mean(s, net):
     net.train((weights * theirs).sum(1) / total, mask=total > 0)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_the_mean_of_gathered_messages_is_the_rule_neighbors_under_faults(problem):
     problem = problem._replace(network=Faulty(problem.network, message_loss=0.3, participation=0.7))
@@ -84,6 +86,7 @@ def test_the_mean_of_gathered_messages_is_the_rule_neighbors_under_faults(proble
     assert sent == expected_sent
 
 
+@pytest.mark.second_tier("training")
 def test_a_device_that_misses_the_answer_of_a_server_learns_nothing_from_it(problem):
     problem = problem._replace(network=Faulty(problem.network, message_loss=1.0))
 
@@ -115,6 +118,7 @@ def test_a_server_weighs_only_the_uploads_that_have_arrived(problem):
 BYZANTINE = jnp.arange(DEVICES) == 1
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("operation", ["mix", "gather"])
 def test_attackers_falsify_their_predictions_in_a_rule_that_sends_percentages(problem, operation):
     def rule(s, net):
@@ -154,6 +158,7 @@ def test_what_cannot_work_is_refused(problem, function, mixer, message):
         ddjax.Simulation(build(function, mixer), problem)
 
 
+@pytest.mark.second_tier("training")
 def test_logits_data_and_a_parameter_named_data(problem):
     def rule(s, net):
         net.train(net.predict())

@@ -86,6 +86,7 @@ def test_gossip_refuses_periods_and_delays_that_are_none(given, message):
         ddjax.gossip(make_learners(), **given)
 
 
+@pytest.mark.second_tier("extensions")
 def test_ages_count_the_examples_of_each_device(problem):
     """Each receiver trains two epochs per message; after one round, all sent models had age zero."""
     algorithm = ddjax.gossip(ddjax.Population(make_learners().groups, BATCH, local_epochs=2))
@@ -95,6 +96,7 @@ def test_ages_count_the_examples_of_each_device(problem):
     assert state.age.tolist() == (heard * 2 * sizes).tolist()
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_gossip_round_sends_one_message_and_makes_one_update_a_device():
     problem = small_problem("barabasi_albert:2")
     algorithm = ddjax.gossip(make_learners())
@@ -114,6 +116,7 @@ def test_a_gossip_round_sends_one_message_and_makes_one_update_a_device():
             np.testing.assert_array_equal(np.asarray(new)[silent], np.asarray(old)[silent])
 
 
+@pytest.mark.second_tier("extensions")
 def test_gossip_targets_are_uniform_over_the_out_neighbours():
     """4,000 draws on a star with a chord; every frequency within 5 standard errors (wrong once in 100,000)."""
     matrix = as_network(jnp.array([[1, 1, 1, 1], [1, 1, 1, 0], [1, 1, 1, 0], [1, 0, 0, 1]]) / 4)
@@ -125,6 +128,7 @@ def test_gossip_targets_are_uniform_over_the_out_neighbours():
     assert (error <= 5 * np.sqrt(expected * (1 - expected) / 4000)).all()
 
 
+@pytest.mark.second_tier("extensions")
 def test_subsampled_gossip_merges_the_sampled_part_alone():
     """With learning rate 0, each parameter ends at the receiver's value or halfway to a sender's."""
     population = make_learners(optimizer=optax.sgd(0.0))
@@ -145,6 +149,7 @@ def test_subsampled_gossip_merges_the_sampled_part_alone():
     assert algorithm.message_bytes(problem).peer == {"parameters and age": 4 * 5 + 4}
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_gossip_mixer_keeps_the_mean_in_expectation_on_a_regular_graph():
     """4,000 draws, 5 means at 5.5 standard errors: wrong once in a million; and always within the convex hull."""
     x, matrix = jax.random.normal(jax.random.key(0), (DEVICES, 5)), small_problem().network

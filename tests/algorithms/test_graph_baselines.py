@@ -33,6 +33,7 @@ PARAMETERS = CLASSES * (DIMENSIONS + 1)
 ROUNDS = 12
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["def_kt", "relaysgd", "fedct_neighbors"])
 def test_weights_of_the_graph_change_nothing_where_links_are_all(name):
@@ -109,6 +110,7 @@ def test_quasi_global_momentum_is_the_algorithm_box_in_numpy():
     run(algorithm, problem, loop, steps)
 
 
+@pytest.mark.second_tier("extensions")
 def test_quasi_global_momentum_stands_still_at_a_learning_rate_of_zero():
     schedule = optax.linear_schedule(0, RATE, 4)
     population = make_learners(optimizer=optax.sgd(schedule))
@@ -144,6 +146,7 @@ def test_relaysgd_is_the_algorithm_box_in_numpy():
     run(ddjax.relaysgd(make_learners()), problem, loop)
 
 
+@pytest.mark.second_tier("extensions")
 def test_relaysgd_averages_parameters_as_old_as_they_are_far():
     """Without messages: `x_n = 1/N Σ_m x_m`, where a device `d` links away counts with its parameters after the local
     steps of `d − 1` rounds ago, or with its start."""
@@ -159,6 +162,7 @@ def test_relaysgd_averages_parameters_as_old_as_they_are_far():
             close(x[t + 1][n], np.mean([halves[o][m] if o >= 0 else x[0][m] for m, o in enumerate(old)], axis=0), 1e-5)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.usefixtures("float64")
 @pytest.mark.parametrize(

@@ -82,6 +82,7 @@ def test_idkd_is_the_paper_pseudocode_in_numpy(product, detector):
     assert info.messages.peer["value"].sum() == degree.sum()
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_device_that_cannot_tell_its_own_examples_labels_none():
     """Then no threshold beats the one above all scores; padding has no effect."""
     public = np.array([0.2, 0.9, 0.8])

@@ -121,6 +121,7 @@ def test_federated_reshuffling_with_partial_participation_equals_its_loop():
     check(curves, x, **costs, bits_up=ROUNDS * 2 * DENSE, bits_down=ROUNDS * 2 * DENSE)
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_sample_is_the_minibatch_of_other_algorithms():
     @ddjax.method
     def sampling(s, net, step_size):
@@ -155,6 +156,7 @@ def test_marina_with_partial_participation_equals_its_loop_and_computes_no_gradi
     check(curves, x, bits_up=bits, gradient_evaluations=len(points), examples=sum(SIZES[n] for n, _ in points))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(("name", "probability"), [("marina", 1 / 6), ("l_svrg", 1 / 5)])
 def test_the_default_probability_balances_full_gradients_and_minibatches(name, probability):
     """The devices have five examples on average, and a minibatch has one."""
@@ -164,6 +166,7 @@ def test_the_default_probability_balances_full_gradients_and_minibatches(name, p
     assert heads / rounds == pytest.approx(probability, abs=0.015)
 
 
+@pytest.mark.second_tier("extensions")
 def test_computed_masks_select_links_and_senders():
     @ddjax.method
     def lazy(s, net, step_size):
@@ -187,6 +190,7 @@ def test_computed_masks_select_links_and_senders():
     check(curves, x, bits_up=messages * DENSE, bits_down=ROUNDS * DENSE, communications=communications)
 
 
+@pytest.mark.second_tier("extensions")
 def test_messages_count_by_their_dtypes_and_compressors_and_integers_stay_integers():
     seen, record = make_recorder()
 
@@ -206,6 +210,7 @@ def test_messages_count_by_their_dtypes_and_compressors_and_integers_stay_intege
     assert [(seen[t][0], seen[t][0].dtype) for t in range(ROUNDS)] == [(t, np.int8) for t in range(ROUNDS)]
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_forgotten_broadcast_counts_in_the_rounds_that_need_it():
     @ddjax.method(state=lambda x, net: {"scale": net.upload(1 + 0 * x[:, 0]), "mean": 0 * x[0]})
     def stale(s, net, step_size):
@@ -259,12 +264,14 @@ def test_seeds_that_share_a_batch_equal_single_runs(settings):
         np.testing.assert_allclose(together[name], alone[name], rtol=1e-12)
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_seed_without_a_connected_graph_leaves_the_others_of_its_batch(tmp_path):
     with pytest.raises(ddjax.InputError, match="not connected"):
         study(algorithm="dsgd", topology="erdos_renyi:0.1", seeds=3, output_dir=tmp_path)
     assert [len([*tmp_path.glob(pattern)]) for pattern in ("cells/*/summary.json", "failed/*.json")] == [2, 1]
 
 
+@pytest.mark.second_tier("extensions")
 def test_float64_data_cause_no_warning_in_float32():
     centers = RNG.normal(size=(N, P))
     loss = ddjax.DeviceLoss(lambda x, c: ((x - c - jnp.asarray(centers)[0]) ** 2).sum(), list(centers), np.zeros(P))
@@ -379,6 +386,7 @@ def test_the_baselines_call_all_their_broadcasts(name):
     assert outline.inferred == []
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_study_counts_and_names_a_model_that_is_not_broadcast():
     @ddjax.method
     def forgetful(s, net, step_size):
@@ -409,6 +417,7 @@ def test_omega_is_refused_for_two_named_compressors():
         run_dry(Method(function, "", False, "doubly", ""), (N, P), Sampling(1, 0, True), None, {})
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("devices", [4, 64])  # the layer has 64 rows
 def test_a_layer_of_the_server_is_compressed_as_one_message(devices):
     def answered(s, net, step_size):

@@ -45,6 +45,7 @@ def address(net, table=PAIRS):
     return table[np.arange(DEVICES)[:, None], np.asarray(net.neighbors)]
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(
     ("topology", "product", "faults"),
     [
@@ -72,6 +73,7 @@ def test_each_link_carries_the_rows_that_its_sender_has_marked_for_it(topology, 
     np.testing.assert_array_equal(tabulate_bytes(net), is_link * (12 * marks.sum(-1).T + 1))
 
 
+@pytest.mark.second_tier("extensions")
 def test_an_answer_returns_to_the_device_that_has_asked():
     net = open_net("fresh_random_regular:3")
     numbers = jnp.arange(1, DEVICES + 1)
@@ -81,6 +83,7 @@ def test_an_answer_returns_to_the_device_that_has_asked():
     np.testing.assert_array_equal(answers, 10 * numbers[:, None] + net.neighbors + 1)
 
 
+@pytest.mark.second_tier("extensions")
 def test_each_answer_is_compressed_on_its_own_and_a_device_keeps_its_own_exactly():
     net = open_net("ring", compressor=compressor("sign"))
     values, weights = net.answer(address(net), mask=np.arange(DEVICES) > 0)
@@ -93,6 +96,7 @@ def test_each_answer_is_compressed_on_its_own_and_a_device_keeps_its_own_exactly
     assert tabulate_bytes(net).sum() == 2 * (DEVICES - 1) * (2 + 4)
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_byzantine_device_forges_all_its_answers():
     heard = make_server_receiver(lambda key, honest: jnp.full_like(honest.value, 7), jnp.arange(DEVICES) == 1, None)
     net = open_net("ring", population=ddjax.Population(make_learners().groups, 4, heard=heard))
@@ -101,6 +105,7 @@ def test_a_byzantine_device_forges_all_its_answers():
     close(values, np.where(is_forged[..., None, None], 7, address(net, PAIRS.swapaxes(0, 1))))
 
 
+@pytest.mark.second_tier("extensions")
 def test_an_answer_waits_for_its_question(tmp_path):
     @ddjax.protocol(reference="none", graph=True)
     def echo(state, net):

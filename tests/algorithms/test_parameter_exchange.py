@@ -134,6 +134,7 @@ def run(algorithm, problem, count):
     }
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("product", "groups", "members"),
@@ -156,6 +157,7 @@ def test_every_message_is_counted_on_its_link(product, groups, members):
     assert sent == expected
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_server_averages_each_architecture():
     state, sent = run(exchanging(two_architectures(HALVES), ddjax.server(), consensus="neighbors"), small_problem(), 3)
@@ -165,6 +167,7 @@ def test_a_server_averages_each_architecture():
     assert ("server", "1", "mean of parameters (devices 3 to 5)") not in sent
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_exchanges_go_through_all_graphs_of_a_cycle():
     """The cycle has three graphs, so that every third round has the same one."""
@@ -174,6 +177,7 @@ def test_exchanges_go_through_all_graphs_of_a_cycle():
     assert sorted(hops) == [1] * 8 + [2] * 8 + [4] * 8
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_run_can_be_interrupted_and_uses_the_working_precision():
     def make(population):
@@ -204,6 +208,7 @@ def test_networks_on_which_parameters_cannot_be_averaged_are_refused():
         exchanging(make_learners(), every=-1)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_devices_of_another_architecture_pass_sums_on():
     """On a ring, devices 0, 2 and 4 have one architecture: 2 and 4 are two links from 0, in both directions."""

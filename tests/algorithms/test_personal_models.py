@@ -115,6 +115,7 @@ def test_the_head_is_the_last_layer_of_every_model(name):
     assert not any(jax.tree.leaves(layers))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_fedbn_averages_everything_but_normalization_layers(problem):
     MODELS.add(ModelEntry("normalized", normalized))

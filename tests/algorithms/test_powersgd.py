@@ -120,6 +120,7 @@ def train_toward(target, rank, delay):
     return run.variables(0)["kernel"], run.summary["bytes_sent_server"] // (200 * 2 * 4) - 1
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.parametrize(("rank", "delay", "numbers"), [(1, True, 32), (6, False, 6 * 32), (8, False, 16 * 16)])
 def test_a_gradient_of_rank_zero_or_one_does_no_harm(rank, delay, numbers):

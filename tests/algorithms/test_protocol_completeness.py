@@ -27,6 +27,7 @@ def my_dsgd(state, net, laziness=0.0):
     net.devices = [group._replace(params=mixed)]
 
 
+@pytest.mark.second_tier("extensions")
 def test_dsgd_as_a_protocol_has_the_average_model_of_dsgd():
     protocol = ddjax.protocol(my_dsgd, reference="none", graph=True)
     ours, builtin = (build(**SMALL, algorithm=name, learning_rate=0.5).run()[-1] for name in (protocol, "dsgd"))
@@ -41,6 +42,7 @@ def test_several_architectures_have_no_average_model():
     assert "average" not in build(**SMALL | {"models": "linear:2+mlp_4:2"}, algorithm=alone).algorithm.extras
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_dsgd_as_a_protocol_gives_the_tuned_curve_of_dsgd():
     protocol = ddjax.protocol(my_dsgd, reference="none", graph=True)
@@ -68,6 +70,7 @@ def test_a_study_refuses_an_algorithm_and_not_its_parameter():
         ddjax.convergence(**STUDY, algorithm="fedmd", distillation_epochs=2)
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_steps_of_train_group_and_of_a_changed_population_count_for_their_devices():
     def run(train):
         @ddjax.protocol(reference="none")
@@ -143,6 +146,7 @@ def copy_answer(s, net):
     net.train(replicate_tree(net.answer(net.gather(net.predict())[0].mean(1))[0], 4))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(
     ("choose", "fault"),
     [
@@ -159,6 +163,7 @@ def test_a_device_may_take_the_copy_of_another_only_if_none_can_miss_it(choose, 
         build(**settings, **fault)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_a_protocol_resumes_after_an_earlier_revision_has_traced_its_round_otherwise(tmp_path):
     @ddjax.protocol(reference="none", graph=True)
@@ -197,6 +202,7 @@ np.testing.assert_allclose(one.metrics["loss"], two.metrics["loss"], 1e-5)
 """
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_two_cores_train_second_models_and_slices_that_cross_the_architectures(launch, tmp_path):
     (tmp_path / "script.py").write_text(ON_TWO_CORES, "utf-8")

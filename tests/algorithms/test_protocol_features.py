@@ -53,6 +53,7 @@ def my_dsgd(state, net):
     net.devices = [group._replace(params=net.mix(group.params)) for group in net.devices]
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(
     ("function", "options", "twin"),
     [(my_fedavg, {"state": start_model}, ddjax.fedavg), (my_dsgd, {"graph": True}, ddjax.dsgd)],
@@ -69,6 +70,7 @@ def test_twins_have_the_same_noise_and_the_same_time(function, options, twin):
     assert ours.joules == pytest.approx(builtin.joules)
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_noise_covers_the_steps_of_both_models():
     pytest.importorskip("dp_accounting")
 
@@ -81,6 +83,7 @@ def test_the_noise_covers_the_steps_of_both_models():
     assert build(**SMALL, algorithm=both, epsilon=8, local_steps=5).private_steps == 3 * 2 * 5
 
 
+@pytest.mark.second_tier("extensions")
 def test_each_exchange_of_a_round_takes_its_own_time(clock):
     @ddjax.protocol
     def twice(state, net):
@@ -95,6 +98,7 @@ def test_each_exchange_of_a_round_takes_its_own_time(clock):
     assert last.joules["slow"] - first.joules["slow"] == pytest.approx(3 * 2 * (computing + sending), 1e-5)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(("algorithm", "passes"), [("fedgh", 20), ("lg_fedavg", 0), ("fed_distill", 0)])
 def test_builtin_protocols_take_the_time_of_their_work_and_their_bytes(clock, algorithm, passes):
     last = build(**SMALL, algorithm=algorithm, clock=clock, partition="iid").run()[-1]
@@ -103,6 +107,7 @@ def test_builtin_protocols_take_the_time_of_their_work_and_their_bytes(clock, al
     assert last.seconds["slow"] >= last.joules["slow"] + 3 * 0.2 - 1e-5
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_second_model_learns_as_a_first_one_would():
     @ddjax.protocol(reference="none", second_model="linear", graph=True)
     def by_second(state, net):
@@ -136,6 +141,7 @@ def test_devices_of_any_architecture_share_a_second_model_and_resume(tmp_path):
     assert whole.summary["bytes_sent_total"] % (650 * 4) == 0
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_server_trains_a_model_of_features():
     @ddjax.protocol(server_model="linear", server_inputs="features", reference_labels=True)
     def classifier(state, net):
@@ -158,6 +164,7 @@ def test_an_operation_takes_its_values_and_its_mask_in_one_way(operation):
     assert "mask" in dict(shared[0])
 
 
+@pytest.mark.second_tier("extensions")
 def test_weights_and_fill_mean_the_same_in_a_method_and_in_a_protocol():
     x, weights, mask = jnp.arange(4.0), np.array([1, 2, 3, 4]), np.array([True, False, True, True])
 
@@ -179,6 +186,7 @@ def test_weights_and_fill_mean_the_same_in_a_method_and_in_a_protocol():
         np.testing.assert_allclose(state.variables["means"], [18 / 8, 32 / 10, 1.5, 3], 1e-6)
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_mean_of_a_server_has_one_size():
     @ddjax.consensus_rule
     def as_rule(s, net):

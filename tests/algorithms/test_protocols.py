@@ -58,6 +58,7 @@ def test_a_mask_selects_the_senders_and_whole_numbers_cost_their_type():
     assert count_bytes(net) == 4 * (12 * 4 + 4 + 2)
 
 
+@pytest.mark.second_tier("extensions")
 def test_only_floats_are_compressed_and_all_devices_decode_one_broadcast():
     net = open_net(compressor=compressor("bits:2"))
     numbers, labels = net.broadcast((X[0], np.arange(5, dtype=np.uint16)))
@@ -67,6 +68,7 @@ def test_only_floats_are_compressed_and_all_devices_decode_one_broadcast():
     assert count_bytes(net) == DEVICES * (12 + 8 + 10)
 
 
+@pytest.mark.second_tier("extensions")
 def test_signs_of_marked_rows_have_a_scale_each_and_the_mask_has_a_bit_per_row():
     net = open_net(compressor=compressor("sign"))
     rows = X[..., 0] > 0
@@ -76,12 +78,14 @@ def test_signs_of_marked_rows_have_a_scale_each_and_the_mask_has_a_bit_per_row()
     assert count_bytes(net) == rows.sum() * (1 + 4) + DEVICES
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_group_sends_its_own_rows():
     net = open_net(names=("linear", "mlp_4"))
     close(net.average(X[3:], group=1), np.broadcast_to(X[3:].mean(0), X[3:].shape))
     assert [counts.tolist() for counts in net._ledger.messages.values()] == 2 * [[0, 0, 0, 1, 1, 1]]
 
 
+@pytest.mark.second_tier("extensions")
 def test_neighbours_get_the_compressed_message_and_a_device_keeps_its_own():
     net = open_net(has_graph=True, compressor=compressor("sign"))
     matrix = matrix_of(PROBLEM.network)
@@ -222,6 +226,7 @@ def test_error_feedback_and_a_mixer_keep_their_memory_when_a_run_is_resumed(tmp_
     assert resumed.summary["loss"] == ddjax.train(**settings | {"rounds": 8}).summary["loss"]
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_a_term_gets_the_indices_of_its_examples_and_predict_gives_features():
     seen = {}
@@ -247,6 +252,7 @@ def wide(rngs):
     return nnx.Sequential(lambda x: x.reshape(len(x), -1), nnx.Linear(64, 10, rngs=rngs))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_the_servers_model_predicts_after_a_resumed_run(tmp_path):
     @ddjax.protocol(server_model="mlp", predicts="server", reference="server", reference_labels=True)

@@ -158,11 +158,13 @@ def test_a_mistaken_protocol_is_refused(name):
         check(MISTAKEN[name])
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("name", HONEST)
 def test_an_honest_protocol_is_accepted(name):
     assert check(HONEST[name]).population.size == N
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_broadcast_to_one_architecture_reaches_all_its_devices_and_no_others():
     def learn(net, receivers):
         first = send_mean(net, group=0)[0]
@@ -173,6 +175,7 @@ def test_a_broadcast_to_one_architecture_reaches_all_its_devices_and_no_others()
         check(lambda s, net: learn(net, ROWS < 5), **TWO_GROUPS)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("convolution", ["native", "products"])
 @pytest.mark.parametrize("model", ["cnn", pytest.param("resnet8", marks=pytest.mark.second_tier("integration"))])
 def test_the_devices_are_followed_through_the_gradients_of_convolutions(model, convolution):
@@ -221,6 +224,7 @@ def test_the_check_needs_less_memory_than_the_models():
     assert peak < 0.5 * 32 * 4 * experiment.population.parameter_counts()[0]
 
 
+@pytest.mark.second_tier("extensions")
 @given(st.data())
 def test_a_compact_map_is_reshaped_like_the_whole_array(data):
     factors = data.draw(st.lists(st.sampled_from([1, 2, 2, 3, 5]), min_size=1, max_size=6))

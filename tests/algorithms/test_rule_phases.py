@@ -46,6 +46,7 @@ def run(function, mixer=None, problem=None, population=None, rounds=1, **attribu
     return state, evaluations[-1].bytes
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "algorithm", "settings"),
@@ -66,6 +67,7 @@ def test_a_rule_equals_the_built_in_algorithm_in_every_column(function, algorith
     np.testing.assert_allclose(*numbers, rtol=1e-3, atol=1e-6)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_masked_phase_is_a_step_on_the_weighted_mean_loss():
     weights = np.float32(np.random.default_rng(0).random((DEVICES, SIZE, 1)) * (np.arange(DEVICES) > 0)[:, None, None])
@@ -87,6 +89,7 @@ def test_a_masked_phase_is_a_step_on_the_weighted_mean_loss():
     close(after, optax.tree.add_scale(before, -0.5, jax.vmap(jax.grad(loss))(before, weights[..., 0])))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_the_local_steps_do_not_reuse_a_forward_pass_from_before_a_phase():
     def rule(s, net, predicts_again=False):
@@ -148,6 +151,7 @@ def test_votes_stay_exact_and_only_the_stated_answer_is_charged(spec, answer):
     assert (sent.sent, sent.server) == (DEVICES * (SIZE,), DEVICES * answer)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_device_that_misses_the_answer_keeps_its_tables_and_does_not_distil():
     def rule(s, net):

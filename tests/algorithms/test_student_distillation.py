@@ -56,6 +56,7 @@ def test_rounds_are_those_of_a_loop_with_exact_least_squares():
     np.testing.assert_allclose(np.concatenate([joined(stacked.params) for stacked in state.devices]), models, atol=2e-4)
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_fit_is_ridge_regression_and_a_step_that_overshoots_is_shortened():
     scales, target = jnp.array([3.0, 1.0, 0.1]), jnp.array([1.0, -2.0, 0.5])
     linear = Linearization(0 * target, *[lambda v: scales * v] * 3)
@@ -80,6 +81,7 @@ def test_the_fit_survives_more_iterations_than_the_rank_and_a_target_of_zero(out
     assert np.isfinite(jax.grad(lambda target: fit(target).sum())(jnp.zeros(outputs))).all()
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_fit_does_not_amplify_rounding_errors():
     """With these singular values, 20 iterations of plain conjugate gradients change by several percent."""
     scales, target = jnp.geomspace(1, 1e-3, 50), jax.random.normal(jax.random.key(0), (50,))
@@ -88,6 +90,7 @@ def test_the_fit_does_not_amplify_rounding_errors():
     assert np.linalg.norm(np.array(others) - first, axis=1).max() < 1e-4 * np.linalg.norm(first)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_one_student_per_group_equals_simulating_all_and_rounding_errors_stay_small():
     population, mixer = make_learners(("mlp_8",)), ddjax.server(compressor("identity"))
@@ -119,6 +122,7 @@ def test_running_statistics_come_from_the_whole_reference_set_whatever_their_mom
         np.testing.assert_allclose(statistics["layers.0.var"][-1], reference.var(0), 1e-3)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_linear_regression_with_enough_views_follows_the_all_reduce_of_parameters():
     settings = {"dataset": "synthetic_regression", "models": "linear", "devices": 4, "rounds": 200, "eval_every": 200}
@@ -160,6 +164,7 @@ def test_averaging_each_architecture_with_one_bit_follows_a_loop():
     assert [*algorithm.message_bytes(PROBLEM).up.values()] == [4 + 3] * 2  # a scale, and 18 bits
 
 
+@pytest.mark.second_tier("extensions")
 def test_all_messages_of_a_round_hold_the_same_random_parameters():
     state, (start, _) = rounds(average_per_architecture(make_learners(), compressor("random_k:5")), PROBLEM, 1)
     dense, _ = rounds(average_per_architecture(make_learners()), PROBLEM, 1)

@@ -51,6 +51,7 @@ def fit(model, x, mean):
     return np.linalg.lstsq(x, target.T / max(np.square(target).mean() ** 0.5, 1))[0].T
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize(
     ("faults", "decay"),
     [
@@ -99,6 +100,7 @@ def test_a_server_serves_devices_that_fetch_and_fit_the_means_that_they_missed(f
     assert max(counts) > 1 + bool(decay)
 
 
+@pytest.mark.second_tier("extensions")
 def test_over_a_tree_all_devices_receive_the_mean_and_only_paths_from_sampled_devices_carry_sums():
     _, served, _, _ = simulate(ddjax.server(), participation=0.3)
     problem, relayed, infos, sizes = simulate(ddjax.tree(), "path", participation=0.3)
@@ -119,6 +121,7 @@ def test_a_returning_device_needs_the_time_to_fetch_and_fit():
     np.testing.assert_allclose(times, catching_up + sending + receiving)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_every_fit_costs_energy_with_a_server_and_over_a_tree(tmp_path):
     profile = tmp_path / "chips.csv"

@@ -139,6 +139,7 @@ def test_clipping_is_the_loop():
     close(joined(second.params) - joined(first.params), np.average(clipped, 0, problem.private_counts), 1e-9)
 
 
+@pytest.mark.second_tier("training")
 def test_the_noise_of_the_server_has_the_stated_size_and_is_new_in_each_round():
     population = make_learners(("mlp",), optimizer=optax.sgd(0.0))
     _, states = rounds(ddjax.fedavg(population, fraction=0.5, aggregate=clipped_average(0.3, 2.0)), small_problem(), 2)
@@ -187,6 +188,7 @@ AVERAGES = {
 }
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("way", AVERAGES)
 def test_each_way_to_write_the_average_is_fedavg_with_batch_norm_compression_and_lost_messages(way):
     problem = small_problem()
@@ -204,6 +206,7 @@ def test_each_way_to_write_the_average_is_fedavg_with_batch_norm_compression_and
     close(hooked.params, plain.params, 1e-9)
 
 
+@pytest.mark.second_tier("training")
 def test_operations_on_stacks_leave_out_running_statistics():
     params = with_batch_norm().init(jax.random.key(0))[0].params
     flat = np.asarray(stacked.flatten_stacked(stacked.without_statistics(params)))
@@ -212,6 +215,7 @@ def test_operations_on_stacks_leave_out_running_statistics():
     close(stacked.inner_products(params, jax.tree.map(lambda leaf: leaf[2], params)), flat @ flat[2])
 
 
+@pytest.mark.second_tier("training")
 def test_hooks_get_the_round_and_a_key_and_further_arrays_are_counted():
     def aggregate(uploads, round, key):
         seen = uploads.ids.astype(jnp.int32), uploads.reports["round"], uploads.losses
@@ -315,6 +319,7 @@ def test_model_replacement_strengthens_a_backdoor_and_clipping_weakens_it():
         ddjax.train(**BACKDOOR, algorithm="distillation", byzantine="backdoor:0.1:5")
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_personalized_models_are_stored_and_predict_as_they_were_scored(tmp_path):
     run = ddjax.train(algorithm="apfl", devices=3, models="linear", rounds=20, output_dir=tmp_path, verbose=False)
@@ -323,6 +328,7 @@ def test_personalized_models_are_stored_and_predict_as_they_were_scored(tmp_path
     assert (min(scores), max(scores)) == pytest.approx((run.summary["accuracy_min"], run.summary["accuracy_max"]))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("name", ["apfl", "pfedme", "ifca", "qffl"])
 def test_a_device_that_misses_the_model_neither_trains_nor_answers(name):
     settings = {"models": "linear", "devices": 4, "rounds": 6, "message_loss": 0.5, "verbose": False}

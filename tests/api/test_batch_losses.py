@@ -108,6 +108,7 @@ def test_a_mean_does_not_hide_broadcasting_and_a_metric_may_need_many_examples()
     build(**settings, loss=ranking_loss, metrics=metrics)
 
 
+@pytest.mark.second_tier("integration")
 def test_joint_scores_follow_their_definitions_on_all_test_sets():
     def recall(outputs, y):
         return (outputs @ y.T).argmax(1) == jnp.arange(len(y))
@@ -146,6 +147,7 @@ def test_metrics_equal_those_of_the_exported_models():
     assert run.summary["accuracy_mean"] == approx(classes[:, y[90:] > 0].mean())
 
 
+@pytest.mark.second_tier("integration")
 def test_a_sweep_names_the_trials_whose_score_is_undefined():
     metrics = {"size": ddjax.Metric(lambda f, y: np.nan if abs(f).max() > 50 else abs(f).max(), numpy=True)}
     settings = FEDAVG | {"dataset": (MANY, MANY[:, 0] > 0), "models": "linear", "devices": 2, "optimizer": "sgd"}

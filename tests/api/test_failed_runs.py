@@ -36,6 +36,7 @@ def test_only_a_long_run_whose_ensemble_has_not_learned_is_called_failed(setting
     assert ("failed to learn" in text) == fails
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_run_with_few_examples_is_not_called_failed():
     rng = np.random.default_rng(0)

@@ -25,6 +25,7 @@ def run_python(launch, folder, *arguments, **variables):
     return output.splitlines()[-1]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_calls_change_only_what_the_manual_names(launch, tmp_path):
     script = shutil.copy(Path(__file__).parents[1] / "testlib/process_state.py", tmp_path)
@@ -78,6 +79,7 @@ print("done")
 """
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="forking is safe only on Linux")
 def test_a_command_ends_beside_forked_workers_and_not_by_their_signals(launch, tmp_path):

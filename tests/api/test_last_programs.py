@@ -35,6 +35,7 @@ def test_another_rate_and_seed_give_the_results_of_a_first_call(monkeypatch, tra
     assert further.metrics[columns].equals(first.metrics[columns])
 
 
+@pytest.mark.second_tier("integration")
 def test_another_option_of_jax_is_traced_again(traced):
     ddjax.train(**SMALL)
     with jax.threefry_partitionable(False):
@@ -42,6 +43,7 @@ def test_another_option_of_jax_is_traced_again(traced):
     assert len(traced) == 2
 
 
+@pytest.mark.second_tier("integration")
 def test_an_edit_of_the_users_code_is_never_missed():
     factors = [1.0]
 

@@ -44,6 +44,7 @@ class LinenNet(linen.Module):
         return slope * linen.Dense(2)(x)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("fresh_programs")
 @pytest.mark.parametrize("kind", ["nnx", pytest.param("linen", marks=INTEGRATION)])
 def test_predictions_are_refused_while_a_global_variable_differs(kind, monkeypatch):
@@ -117,6 +118,7 @@ def test_a_method_follows_autoreload_in_a_kernel(tmp_path):
     nbclient.NotebookClient(notebook, timeout=300, kernel_name="python3").execute(cwd=tmp_path)
 
 
+@pytest.mark.second_tier("integration")
 def test_reports_and_figures_leave_out_interrupted_runs():
     def interrupt(metrics):
         if metrics["round"] == 2:

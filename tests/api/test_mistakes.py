@@ -137,6 +137,7 @@ def test_debug_shows_real_arrays_and_gives_the_same_results(capsys):
     np.testing.assert_allclose(eager.iloc[:, :-2], compiled.iloc[:, :-2], rtol=1e-5, atol=1e-9)
 
 
+@pytest.mark.second_tier("integration")
 def test_debug_allows_python_numbers_and_names_the_first_nan():
     def aggregate(uploads, round):
         print(f"{uploads.losses[0].item():.3f}")

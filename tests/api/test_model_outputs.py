@@ -21,6 +21,7 @@ RUN = {"dataset": ROWS, "devices": 4, "partition": "iid", "eval_every": 1000, "h
 cross_entropy = optax.softmax_cross_entropy_with_integer_labels
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_perplexity_and_predictions_are_those_of_the_models_at_any_temperature():
     model = nn.Dense(10)

@@ -211,6 +211,7 @@ def test_multi_label_task_in_micro_batches_with_local_test_sets():
     assert_close(run.predict(X).filter(like="prediction_").to_numpy(), model.apply(expected, X))
 
 
+@pytest.mark.second_tier("integration")
 def test_autoencoder_with_several_outputs_resumes_and_predicts(tmp_path):
     model, y = Autoencoder(), {"clean": X, "weight": np.linspace(0, 1, 24)}
     start = initialize(model, X)
@@ -257,6 +258,7 @@ def test_dp_sgd_clips_the_gradients_of_an_own_loss_without_the_frozen_layer():
     assert_close(gradient, jax.tree.map(lambda leaf: leaf.mean(0), jax.jit(jax.vmap(clipped))(x, tags)))
 
 
+@pytest.mark.second_tier("integration")
 def test_a_dictionary_of_inputs_needs_no_own_loss():
     def cross_entropy(logits, labels):
         return optax.softmax_cross_entropy_with_integer_labels(logits, labels)

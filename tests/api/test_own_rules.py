@@ -48,6 +48,7 @@ def make_leaky():
     return leaky
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_limits_of_a_rule_are_built_in_rules_with_their_bytes_and_times_and_an_edit_is_noticed():
     settings = RUN | {"clock": "phones", "compressor": "uint8", "leak": [0.0, 1.0], "output_dir": "out"}
     settings["draws_per_example"] = 0
@@ -88,6 +89,7 @@ def test_a_study_measures_the_targets_of_a_rule_and_keeps_the_uniform_start():
     np.testing.assert_allclose(own, builtin, rtol=1e-5, equal_nan=False)
 
 
+@pytest.mark.second_tier("extensions")
 def test_the_rule_with_which_the_manual_selects_the_uniform_start_equals_that_of_a_study():
     rule = runpy.run_path(str(ROOT / "benchmarks/uniform_start.py"))["uniform_start"]
     curves = ddjax.convergence(consensus=["gradient", rule], devices=4, learning_rate=0.01, rounds=20).curves
@@ -104,6 +106,7 @@ class Diagnostic(ddjax.Callback):
             run.rows[-1]["mine"] = jnp.sum(run.tables["z"]) + run.evaluation.round
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_callback_reads_tables_and_labels_and_its_column_is_stored():
     y = np.arange(120) % 2
     x = np.random.default_rng(0).normal(size=(120, 3)) + 40 * (y[:, None] - 0.5)
@@ -117,6 +120,7 @@ def test_a_callback_reads_tables_and_labels_and_its_column_is_stored():
     assert run.summary["mine"] == pytest.approx(expected[-1])
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_column_of_texts_is_not_stored_beside_a_column_of_numbers():
     class Annotate(ddjax.Callback):
         def on_evaluation(self, run):
@@ -143,6 +147,7 @@ def test_only_a_stable_rule_is_recommended(settings, rule, warns):
     assert any("can oscillate" in text for text in describe_weaknesses(experiment)) == warns
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_sweep_warns_of_an_algorithm_that_misses_its_divergence_and_its_limit():
     def copy(population, mixer, **settings):
         return ddjax.distillation(population, mixer, **settings)

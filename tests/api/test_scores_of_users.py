@@ -36,6 +36,7 @@ def masked_loss(outputs, y):
     return cross_entropy(outputs, y).mean(1, where=y > 0)
 
 
+@pytest.mark.second_tier("integration")
 def test_the_metrics_of_a_regression_get_the_units_of_the_targets():
     x = RNG.normal(size=(80, 3))
     y = 30_000 + 5_000 * x[:, 0]
@@ -61,6 +62,7 @@ def test_the_accuracy_counts_a_label_0_that_the_loss_scores():
     assert run.summary["accuracy_mean"] == pytest.approx((predicted == IDS).mean())
 
 
+@pytest.mark.second_tier("integration")
 def test_the_accuracy_shifts_the_labels_as_the_loss_does():
     run, predicted = tag(IDS, lambda outputs, y: masked_loss(outputs[:, :-1], y[:, 1:]))
     assert run.summary["accuracy_mean"] == pytest.approx((predicted[:, :-1] == IDS[:, 1:])[MASK[:, 1:] > 0].mean())
@@ -71,6 +73,7 @@ def test_a_loss_with_another_alignment_has_no_accuracy():
     assert "accuracy_mean" not in run.summary
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("algorithm", ["distillation", "dual_distillation", "feddf"])
 def test_distillation_does_not_learn_from_padding_by_default(algorithm):
     settings = {"algorithm": algorithm, "reference_dataset": "", "reference_size": 16, "reference_batch_size": 8}

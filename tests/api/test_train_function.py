@@ -45,6 +45,7 @@ def numbers(run):
     return run.metrics.drop(columns=["seconds_train", "rounds_per_second"])
 
 
+@pytest.mark.second_tier("integration")
 def test_python_gives_the_numbers_and_the_files_of_the_command(capsys):
     run = ddjax.train(**SMALL, algorithm="dsgd", byzantine="flip:0.25", metrics=["f1_macro", "confusion"])
     assert (os.listdir(), capsys.readouterr().out, run.path) == ([], "", None)
@@ -132,6 +133,7 @@ def test_a_callback_logs_every_evaluation_and_can_stop_the_run():
         ddjax.train(**SMALL, callbacks=[lambda metrics: 1 / metrics["round"]])
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_an_interrupt_carries_what_was_done_and_resumes():
     class Interrupting(ddjax.Callback):
@@ -227,6 +229,7 @@ def test_the_digest_of_a_model_follows_its_code_and_its_helpers():
     assert identify(optax.adam(0.1)) == identify(optax.adam(0.1)) != identify(optax.adam(0.2))
 
 
+@pytest.mark.second_tier("integration")
 def test_the_command_predicts_with_a_run_from_python_into_a_new_file(capsys):
     run = ddjax.train(**SMALL, dataset=(X, Y), output_dir="run")
     np.savez("new.npz", x=X[:5])

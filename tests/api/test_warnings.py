@@ -42,6 +42,7 @@ def test_the_default_filter_shows_a_warning_once_for_one_line():
     assert len(caught) == 1
 
 
+@pytest.mark.second_tier("integration")
 def test_a_sweep_and_its_worker_threads_warn_at_the_line_of_the_sweep():
     def aggregate(uploads):
         warn_user("from a hook")

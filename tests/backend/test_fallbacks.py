@@ -57,6 +57,7 @@ def test_an_untested_version_of_jax_gets_no_rewrite(monkeypatch):
     assert threefry.substitute_random_kernel(program, sharded=False) is program
 
 
+@pytest.mark.second_tier("integration")
 @needs_compiler
 def test_a_cnn_trains_without_kernels_that_fail(monkeypatch):
     settings = base_settings("local", models="cnn", dataset="digits", rounds=1, eval_examples=8, verbose=False)
@@ -67,6 +68,7 @@ def test_a_cnn_trains_without_kernels_that_fail(monkeypatch):
     assert sum("plain JAX" in str(warning.message) for warning in warned) == 1
 
 
+@pytest.mark.second_tier("integration")
 def test_built_in_models_train_without_any_unstable_interface(monkeypatch):
     monkeypatch.setattr("ddjax.api.functions._LAST_PROGRAMS", None)
     settings = base_settings("distillation", models="mlp_4", verbose=False)

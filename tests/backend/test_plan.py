@@ -24,6 +24,7 @@ PLANS = {name: make_plan(row, row.memory) for name, row in ROWS.items()}
 CARD = 80 * 10**9
 
 
+@pytest.mark.second_tier("integration")
 def test_only_the_backend_asks_for_the_name_of_a_platform():
     """`ddjax benchmark` compares platforms, and so may name them."""
     package = Path(ddjax.__file__).parent

@@ -28,6 +28,7 @@ ddjax.convergence(algorithm="fedavg", dataset="quadratic", learning_rate=0.5, ro
 """
 
 
+@pytest.mark.second_tier("integration")
 def test_a_run_and_a_study_need_neither_unix_nor_unicode():
     environment = os.environ | {"PYTHONIOENCODING": "cp1252"}
     done = subprocess.run([sys.executable, "-c", WITHOUT_UNIX], env=environment, capture_output=True, timeout=600)

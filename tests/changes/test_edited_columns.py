@@ -49,6 +49,7 @@ def load(source, *edits):
     return SMALL | namespace["SETTINGS"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(
     ("source", "edits"),
     [

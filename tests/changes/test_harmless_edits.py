@@ -33,6 +33,7 @@ def define(source):
     return {"algorithm": namespace["mine"]}
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("is_included", [False, True])
 def test_a_run_resumes_exactly_if_its_round_is_the_same(tmp_path, is_included):
     def train(source, **settings):
@@ -46,6 +47,7 @@ def test_a_run_resumes_exactly_if_its_round_is_the_same(tmp_path, is_included):
         train(HARMLESS.replace("distill(mean)", "distill(mean, epochs=2)"), rounds=3, resume=True)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_sweep_notices_an_edit_of_a_branch_that_only_some_runs_take(tmp_path):
     def sweep(source, seeds):
@@ -69,6 +71,7 @@ def test_a_component_counts_by_its_call_and_by_the_fields_that_a_copy_replaces()
     assert len({identity.digest, *(identify(mixer).digest for mixer in changed)}) == 4
 
 
+@pytest.mark.second_tier("integration")
 def test_a_further_call_uses_a_replaced_default_component():
     settings = SMALL | {"algorithm": "choco", "rounds": 1}
     ddjax.train(**settings)

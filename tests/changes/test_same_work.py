@@ -198,6 +198,7 @@ def test_runs_stay_finished_with_other_line_ends_and_without_their_models(tmp_pa
         ddjax.load_run(run).predict(X)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_programs_are_dropped_for_memory_maps_and_a_shortage_is_no_failure(tmp_path, monkeypatch):
     monkeypatch.setattr(jax, "clear_caches", lambda: None)  # later tests need them
@@ -222,6 +223,7 @@ def test_tables_that_are_written_in_parts_are_those_of_pandas_and_yield_to_a_sig
         results.write_csv(file, store._make_poll(lambda: True, 0))
 
 
+@pytest.mark.second_tier("integration")
 def test_a_metric_is_compared_at_the_size_of_each_test_set(tmp_path, flags):
     def top(logits, y):
         return y[jax.numpy.argsort(logits[:, 0])[: int(300 * json.flags["metric"])]].mean()

@@ -34,6 +34,7 @@ def test_a_round_has_one_fingerprint_for_all_execution_strategies_and_lengths(tm
     assert trace("1")["fingerprint"] != trace("2")["fingerprint"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.parametrize("function", ["train", "sweep"])
 def test_a_value_that_an_algorithm_reads_from_a_file_is_noticed(tmp_path, function):
@@ -49,6 +50,7 @@ def test_a_value_that_an_algorithm_reads_from_a_file_is_noticed(tmp_path, functi
         run("2")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.parametrize("function", ["train", "sweep"])
 def test_a_change_of_the_images_that_a_table_names_is_noticed(tmp_path, function):
@@ -65,6 +67,7 @@ def test_a_change_of_the_images_that_a_table_names_is_noticed(tmp_path, function
         getattr(ddjax, function)(verbose=False, **settings)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_loaded_run_predicts_only_with_the_computation_that_was_scored(tmp_path):
     def make_model(offset, rate):
@@ -86,6 +89,7 @@ def test_a_loaded_run_predicts_only_with_the_computation_that_was_scored(tmp_pat
         changed.predict(X)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_report_refuses_two_results_of_one_run(tmp_path):
     private = {"algorithm": "fedavg", "epsilon": 1, "learning_rate": 5.0, "eval_every": 1, "rounds": 12}
     folders = [tmp_path / "first", tmp_path / "second"]

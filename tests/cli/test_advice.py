@@ -22,6 +22,7 @@ def advise(*flags):
     return advice.main(["advise.py", *TINY, *flags])
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error::pandas.errors.PerformanceWarning")
 def test_the_best_within_the_limits_is_found_and_can_be_run(tmp_path, capsys, monkeypatch):

@@ -72,6 +72,7 @@ def test_what_a_run_leaves(tmp_path, capsys):
     assert json.loads(output.read_text("utf-8")) == [row]
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.usefixtures("in_this_process")
 def test_pairs_with_baselines(tmp_path, capsys):
@@ -179,6 +180,7 @@ def test_useful_work_by_hand():
     assert steps("fedavg", "linear")[0] == 2 * 100 * 2 * linear + 2 * 7850
 
 
+@pytest.mark.second_tier("extensions")
 def test_strided_convolutions_by_hand():
     """Of ResNet-14, 32×32: a stage has half the side and twice the channels of the one before."""
     stem, rest = 32**2 * 9 * 3 * 16, 64 * 10
@@ -220,6 +222,7 @@ def stacked(state):
     return jax.tree.map(lambda leaf: np.broadcast_to(leaf, (3, *leaf.shape)), state.params)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.parametrize("peer", ["naive_jax", "torch_batched"])
 @pytest.mark.parametrize(("work", "model"), [("distillation", "mlp"), ("dsgd", "linear"), ("fedavg", "linear")])

@@ -178,6 +178,7 @@ def test_shapes_are_those_of_the_data(case):
     assert found(planning.problem_shapes(case, problem.network)) == found(problem)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_a_matrix_that_would_not_fit_here_is_never_made():
     """`W` of 60,000 devices takes 14 GB, and 29 GB in double precision."""

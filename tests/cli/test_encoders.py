@@ -41,6 +41,7 @@ def folder(tmp_path_factory):
     return folder
 
 
+@pytest.mark.second_tier("extensions")
 def test_each_device_learns_from_the_features_of_its_encoder_and_predicts_raw_texts(folder):
     both, one = (np.load(folder / f"{name}.npz") for name in ("both", "one"))
     np.testing.assert_array_equal(both["x_train"][:, 4:], one["x_train"])
@@ -63,6 +64,7 @@ def test_every_encoder_has_unit_scale(folder):
     np.testing.assert_allclose(np.vstack([problem.x, problem.reference]).std(0), 1, atol=0.05)
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_reference_example_costs_its_text_or_its_own_features(folder, tmp_path):
     def count(name, **settings):
         return build(**RUN, dataset=str(name), **settings).facts["reference"]["bytes_to_distribute"]

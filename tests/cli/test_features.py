@@ -212,6 +212,7 @@ def test_devices_train_a_pretrained_network_further(tmp_path, models, capsys):
     assert "takes texts, but" in one_line(capsys)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["text", "image", "sound"])
 def test_a_run_on_features_predicts_raw_examples(tmp_path, models, kind):

@@ -48,6 +48,7 @@ def test_a_sweep_ends_with_the_main_table_of_its_report(folder, capsys):
     assert "Bold" not in caption
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("variable", "size"), [("COLUMNS", "30"), ("LINES", "4")])
 def test_a_table_that_does_not_fit_the_screen_is_left_out(folder, capsys, monkeypatch, variable, size):
     monkeypatch.setenv(variable, size)
@@ -74,6 +75,7 @@ def test_only_the_last_shard_prints_the_table_and_it_has_all_runs(folder, capsys
     assert print_ending(capsys, url) == whole
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_the_table_needs_no_library_that_is_slow_to_import():
     program = "import sys, ddjax.cli.sweep; print(*{'matplotlib', 'networkx', 'scipy.integrate'} & {*sys.modules})"

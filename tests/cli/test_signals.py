@@ -77,6 +77,7 @@ def test_a_run_that_is_ended_goes_on_to_the_bit(tmp_path, capsys, start):
     assert (out / "links.csv").read_bytes() == (whole / "links.csv").read_bytes()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @posix_only
 def test_a_signal_before_the_first_round_ends_the_process(tmp_path, start):
@@ -124,6 +125,7 @@ def test_a_command_that_is_stuck_still_ends_with_the_code_of_its_signal(launch):
     assert process.returncode == 128 + signal.SIGUSR1
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no device that is always full")
 def test_a_full_output(tmp_path, monkeypatch, capsys):

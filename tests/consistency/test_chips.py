@@ -40,6 +40,7 @@ def assert_same_results(one, four):
         np.testing.assert_allclose(four.results[name], expected, rtol=1e-8, atol=1e-9, err_msg=name)
 
 
+@pytest.mark.second_tier("accelerators")
 @pytest.mark.parametrize("case", CASES)
 def test_each_chip_holds_and_computes_a_quarter(on_chips, case):
     one, four = on_chips(chips.measure_rounds, case, "gpu")
@@ -52,6 +53,7 @@ def test_each_chip_holds_and_computes_a_quarter(on_chips, case):
     assert max(four.collectives, default=0) <= 0.6 * DEVICES * MODEL_BYTES
 
 
+@pytest.mark.second_tier("accelerators")
 @pytest.mark.parametrize(
     "case",
     sample(
@@ -72,6 +74,7 @@ def test_the_strategies_for_cores_give_the_results_of_one(on_chips, case):
     assert_same_results(*on_chips(chips.measure_rounds, case, "cpu"))
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_the_chips_divide_the_examples_of_a_shared_model(on_chips):
     collectives, one, four = on_chips(chips.measure_evaluation, "fedavg models=mlp_64")
@@ -90,6 +93,7 @@ def test_rows_move_between_chips_as_in_numpy(on_chips):
     np.testing.assert_array_equal(on_chips(chips.move_rows, x, taken, put), expected)
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_few_clients_get_only_the_cores_that_they_keep_busy(on_chips):
     cases = ["fedbuff", "fedbuff host_devices=4", "fedbuff local_steps=1000", "fedasync local_steps=10000"]

@@ -151,6 +151,7 @@ def find_idle_attacks(algorithm):
 ATTACKED = [name for name in distinct_algorithms() if "byzantine" in ALGORITHMS[name].names]
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("algorithm", sample(ATTACKED, 2, slow=4))
 def test_every_attack_changes_the_messages(algorithm):
     assert not find_idle_attacks(algorithm)

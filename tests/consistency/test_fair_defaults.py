@@ -30,6 +30,7 @@ CLIENTS = {"train": [(X[n:500:4], Y[n:500:4]) for n in range(4)], "test": (X[500
 TEXTS = np.arange(1, 601).reshape(200, 3) % 50, np.arange(200) % 2
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize(
     ("keywords", "remedy", "equal"),
     [
@@ -51,6 +52,7 @@ def test_a_sweep_with_unequal_defaults_is_refused_and_the_remedy_makes_them_equa
     assert last["device_steps"].nunique() == last["optimizer"].nunique() == last["reference_size"].nunique() == 1
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_differences_that_the_user_asks_for_are_in_the_labels():
     grids = [{"algorithm": "fedavg", "local_steps": 2}, {"algorithm": "fedprox"}, {"algorithm": "fednova"}]
@@ -64,6 +66,7 @@ def test_differences_that_the_user_asks_for_are_in_the_labels():
     assert len(ddjax.sweep(**SMALL, algorithm=["local", "fedavg"], recommended=True))
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_a_report_on_several_runs_needs_equal_work():
     fedavg, fedprox = (ddjax.train(**SMALL, algorithm=name) for name in ("fedavg", "fedprox"))
@@ -81,6 +84,7 @@ def test_a_study_gets_the_defaults_of_a_run_but_the_draws_of_the_paper():
     assert (dsgd.mixing, distillation.draws_per_example, distillation.polyak_limit) == ("choco", 0, 0)
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("algorithm", sample([*ALGORITHMS.own], quick=1, slow=4))
 def test_a_longer_run_begins_with_the_shorter_one_and_an_extended_run_equals_it(algorithm, tmp_path):
     keywords = base_settings(algorithm, reference_size=80, learning_rate=None, eval_every=100, verbose=False)
@@ -184,12 +188,14 @@ def test_the_default_rate_rises_for_rows_of_unit_length():
     assert rates == [0.05, 1, 1]
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_private_ds_fl_does_not_end_with_one_class():
     keywords = SMALL | {"algorithm": "ds_fl", "epsilon": 8, "seed": 0, "partition": "iid", "rounds": 100}
     assert ddjax.train(**keywords).summary["accuracy_mean"] > 0.6
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_the_drawn_label_skew_is_a_column_an_axis_and_in_the_caption():
     results = ddjax.sweep(**SMALL | {"devices": [4, 64]}, algorithm=["local", "dsgd"], dirichlet_alpha=0.1, seeds=2)
@@ -217,6 +223,7 @@ def test_a_tiny_alpha_gives_each_device_its_examples():
         assert sorted(np.concatenate(parts)) == [*range(6000)]
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 def test_a_study_of_distillation_measures_the_disagreement_and_has_a_table_for_print():
     problem = {"dataset": "digits", "models": "linear", "devices": 4, "examples_per_device": 20, "reference_size": 30}

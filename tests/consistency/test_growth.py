@@ -122,6 +122,7 @@ ALWAYS = (
 )
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("case", sample(list_cases(), quick=0, slow=2, always=ALWAYS))
 def test_memory_follows_links_and_examples(case, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -75,7 +75,7 @@ def find_faults(base, experiment, neutral=NEUTRAL):
     return faults or ({"all together": jointly} if jointly else {})
 
 
-@pytest.fixture(scope="module", params=sample(distinct_algorithms(), 1, slow=3, always=("qffl",)))
+@pytest.fixture(scope="module", params=sample(distinct_algorithms(), 1, slow=0, always=("qffl",)))
 def base_run(request):
     return build_base(request.param)
 

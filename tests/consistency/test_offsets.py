@@ -43,6 +43,7 @@ CASES += [
 ]
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.usefixtures("fresh_programs")
 @pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=FEATURES))
 def test_offsets_give_the_numbers_of_a_table(case, monkeypatch):

@@ -77,6 +77,7 @@ SPECIAL = [
 ]
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize(("algorithm", "changes"), sample(CASES + SPECIAL, quick=1, slow=3, always=SPECIAL))
 def test_giving_the_derived_values_repeats_a_run_exactly(algorithm, changes):
     keywords = leave_open(algorithm, **changes)
@@ -170,6 +171,7 @@ def sweep(tmp_path, **keywords):
     return results, runs
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "keywords",

@@ -60,6 +60,7 @@ def test_a_setting_that_needs_dense_inputs_is_named(name):
     assert is_named or VARIATIONS[name][1], "only a setting beside it may be the obstacle"
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("name", sample(HARMLESS, 2, slow=4))
 def test_any_other_setting_keeps_the_results(name, monkeypatch):
     assert find_difference(RUNS[name], monkeypatch) < 1e-5

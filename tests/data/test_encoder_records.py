@@ -36,6 +36,7 @@ MEETINGS = {
 }
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("meet", MEETINGS.values(), ids=MEETINGS)
 def test_only_features_of_one_encoder_meet(meet, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

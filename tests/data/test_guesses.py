@@ -108,6 +108,7 @@ def test_columns_with_one_name_are_all_inputs_but_no_target():
         load_dataset(table, target_column="a")
 
 
+@pytest.mark.second_tier("extensions")
 def test_rows_of_a_csv_file_are_neither_lost_nor_needlessly_refused(tmp_path):
     lines = ["y,text", *(f'{n % 2},"this is text {n}"' for n in range(3000))]
     path = tmp_path / "a.csv"
@@ -165,6 +166,7 @@ def make_patients(seed, rows):
 CELLS = ["-999", "41.5", "41,5", "123456 mg", "5 g", "true", "EAST", "north", "", "1e9"]
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.parametrize("has_reference_file", [False, True])
 def test_no_protected_cell_changes_the_published_record_of_the_data(tmp_path, has_reference_file):
     settings = {"algorithm": "fedavg", "reference_dataset": "none"}

@@ -116,6 +116,7 @@ def test_a_path_that_exists_is_no_pattern():
     np.testing.assert_equal(load_dataset("d/{x}")[:4], load_dataset("d/{x}/{label}/*")[:4])
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.usefixtures("sketched")
 def test_stored_work_depends_only_on_the_files_that_match():
     write_images("{c}_{n}.png")

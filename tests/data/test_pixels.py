@@ -12,6 +12,7 @@ IMAGES = np.random.default_rng(0).integers(256, size=(120, 5, 5), dtype=np.uint8
 SETTINGS = {"dataset": (IMAGES, np.arange(120) % 2), "models": "linear", "devices": 4, "rounds": 3}
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "settings"),

@@ -76,6 +76,7 @@ def test_client_privacy_refuses_an_owner_on_several_devices(owners, partition):
         prepare_problem(dataset, RING, **options)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
 @pytest.mark.parametrize("release", ["this one", "0.14"])

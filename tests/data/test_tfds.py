@@ -151,6 +151,7 @@ def in_order(found, expected):
     assert found == expected
 
 
+@pytest.mark.second_tier("extensions")
 def test_images_by_supervised_keys(folder):
     dataset = load(folder, "pictures")
     in_order(dataset.x_train, kept("image"))
@@ -276,6 +277,7 @@ def test_the_seeds_of_a_sweep_share_one_reading(folder, monkeypatch):
     in_order([*first.x_train, *first.x_test], [*second.x_train, *second.x_test])
 
 
+@pytest.mark.second_tier("extensions")
 def test_other_sources_serve_as_reference_set_and_extra_test(folder, tmp_path):
     copy = shutil.copytree(f"{folder}/pictures/1.0.0", tmp_path / "numbered")
     (copy / "label.labels.txt").unlink()

@@ -44,6 +44,7 @@ def as_matrices(params):
     return np.concatenate([params["dense"]["bias"][..., None], params["dense"]["kernel"]], -1)
 
 
+@pytest.mark.second_tier("extensions")
 def test_ntk_dfl_equals_a_loop():
     first, last, sent, mixing, data = run("ntk_dfl", learning_rate=0.05, kernel_steps=10)
     models = as_matrices(first.devices[0].params).astype(float)
@@ -83,6 +84,7 @@ def move_mask(mask, weights, gradient, fraction):
     return mask
 
 
+@pytest.mark.second_tier("extensions")
 def test_dispfl_equals_a_loop():
     first, last, sent, mixing, data = run("dispfl", learning_rate=0.3, batch_size=0, local_steps=2, anneal_rounds=4)
     models = as_matrices(first.devices[0].params).astype(float)
@@ -114,6 +116,7 @@ def test_a_recipe_has_at_most_30_lines_of_code(name):
     assert sum(not line.strip().startswith('"""') for line in filter(None, lines)) <= 30
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("name", sample(NAMES, 0, slow=1))
 def test_a_recipe_resumes_with_compression_lost_messages_and_a_clock(name, tmp_path):
     settings = SMALL | {"algorithm": load(name), "topology": "fresh_random_regular:2", "eval_every": 1}

@@ -121,6 +121,7 @@ def test_a_hand_built_server_follows_the_schedule_and_reports_name_its_labels(re
         build(algorithm="server_teacher", reference_dataset="noise")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_model_that_outruns_its_schedule_gets_a_warning():
     State = namedtuple("State", "round devices server")

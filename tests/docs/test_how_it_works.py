@@ -7,6 +7,7 @@ import re
 import jax
 import numpy as np
 import optax
+import pytest
 from testlib.loops import Drawn
 from testlib.manual import ROOT, blocks, steps
 from testlib.small import BATCH, REFERENCE_BATCH, close
@@ -25,6 +26,7 @@ def read_decimals(text):
     return [float(number) for number in re.findall(r"\d+\.\d+", text)]
 
 
+@pytest.mark.second_tier("integration")
 def test_the_program_prints_what_the_page_shows_and_gives_the_numbers_of_ddjax(capsys):
     page = {}
     for step in steps(PAGE):

@@ -83,6 +83,7 @@ def test_scores_of_devices_are_those_of_the_evaluations(finished, experiment):
     np.testing.assert_allclose(found, metrics[[f"accuracy_{kind}" for kind in found]], rtol=1e-6)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_resumed_run_has_the_scores_of_an_undisturbed_one(tmp_path, finished, capsys):
     """Killed after the evaluation of round 6, before its checkpoint, with a line that is cut short."""

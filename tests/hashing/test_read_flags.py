@@ -46,6 +46,7 @@ def test_each_way_to_read_a_flag_is_found(scale):
     assert [find_read_flags(reader).is_complete for reader in readers] == [True] * 5 + [False] * 3
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 @pytest.mark.parametrize("execute", [ddjax.sweep, partial(ddjax.train, resume=True)], ids=["sweep", "run"])
 def test_only_a_flag_that_an_algorithm_reads_stops_stored_work(tmp_path, execute):
@@ -98,6 +99,7 @@ def test_of_a_module_that_a_function_imports_only_the_members_that_it_uses_count
     assert [*find_read_flags(read_job).digests] == ["job_id"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
 def test_the_round_shows_a_flag_whose_name_is_composed(tmp_path):

@@ -38,6 +38,7 @@ def learner(*layers, **settings):
     return ddjax.supervised_learner(lambda rngs: Net(*layers, rngs=rngs), optimizer, **settings)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_two_steps_move_the_statistics_as_a_loop_does_and_padding_does_not_count():
     student, rng = learner(norm, micro_batch=2), np.random.default_rng(0)
@@ -62,6 +63,7 @@ def test_two_steps_move_the_statistics_as_a_loop_does_and_padding_does_not_count
     np.testing.assert_allclose(student.predict(device, x), expected, atol=1e-5)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("is_masked", [False, True])
 def test_private_and_reference_examples_share_their_batch_statistics(is_masked):
     """Padding and unknown reference examples count neither in the statistics nor in the loss."""

@@ -108,6 +108,7 @@ def test_without_noise_and_clipping_a_step_is_ordinary():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4, atol=1e-5), *ends)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("model", ["mlp", Twice])
 def test_an_example_without_a_finite_gradient_counts_as_zero(model):
     make = build_model(model, (DIMENSIONS,), CLASSES) if model == "mlp" else model

@@ -31,6 +31,7 @@ def trained(population, problem, **arguments):
     return jax.device_get(train(problem))
 
 
+@pytest.mark.second_tier("training")
 def test_a_proximal_term_is_that_of_a_loop_in_numpy():
     problem, steps = small_problem(), 3
     start, moved, phase = trained(make_learners(local_steps=steps), problem, correct=proximal)

@@ -110,6 +110,7 @@ def test_tied_weights_in_bfloat16(tmp_path):
     np.testing.assert_allclose(learner.outputs(params, x.numpy()), trained.float()(x).detach(), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_weights_of_a_run_on_other_classes_or_columns(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -141,6 +142,7 @@ def test_weights_of_a_run_on_other_classes_or_columns(tmp_path, monkeypatch):
     assert "learned from 'dose' where these data have 'weight'" in notes
 
 
+@pytest.mark.second_tier("training")
 def test_loaded_weights_get_inputs_that_are_scaled_as_in_their_training(tmp_path):
     table = pd.DataFrame(np.random.default_rng(0).normal(50, 10, size=(600, 2)), columns=["age", "dose"])
     table["label"] = np.where(table["age"] > 50, "old", "young")

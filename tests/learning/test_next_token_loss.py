@@ -18,6 +18,7 @@ TOKENS = np.array([[3, 4, 5, 0, 0], [9, 8, 7, 6, 5], [2, 0, 0, 0, 0]], np.int32)
 LAST, VOCABULARY = np.array([1, 2, 9], np.int32), 10
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_the_loss_of_a_pretrained_network_is_that_of_pytorch(tmp_path):
     """PyTorch's mean leaves out labels of −100."""
@@ -51,6 +52,7 @@ def test_the_loss_of_a_pretrained_network_is_that_of_pytorch(tmp_path):
     np.testing.assert_allclose(jax.jit(learner.predict)(device, TOKENS), s, rtol=1e-4)
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_model_learns_from_every_token():
     """The private loss is the mean over all beginnings of texts, which the model reads one by one."""
     model = build_model("transformer", (5,), VOCABULARY, tokens=True, next_token=True)

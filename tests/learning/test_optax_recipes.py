@@ -26,6 +26,7 @@ def test_fine_tuning_begins_where_the_warmup_ends(settings, step):
     assert find_end_of_warmup(build(**SMALL | settings).record, 2) == step
 
 
+@pytest.mark.second_tier("training")
 def test_fine_tuning_after_a_warmup_from_zero_changes_the_models():
     schedule = optax.warmup_constant_schedule(0, 0.1, 6)
     run = ddjax.train(**SMALL, learning_rate_schedule=schedule, personal_steps=1, private_test=0.3, verbose=False)
@@ -45,6 +46,7 @@ def test_a_method_refuses_the_rate_of_an_optimizer_that_skips_steps():
         build(algorithm="extra", models="linear", devices=4, optimizer=optax.MultiSteps(optax.sgd(0.1), 2))
 
 
+@pytest.mark.second_tier("training")
 def test_apply_if_finite_skips_a_bad_minibatch_until_it_gives_up():
     x = np.random.default_rng(0).normal(size=(200, 3)).astype(np.float32)
     y = np.arange(200) % 2

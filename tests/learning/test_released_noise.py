@@ -186,6 +186,7 @@ def draw_call(rng, transform):
     return rng.choice(KEYS), rng.choice(DEVICES), rng.random() < 0.5, transform
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.second_tier("training")) for n in range(2, 12))]
 )
@@ -203,6 +204,7 @@ def test_any_other_algorithm_is_refused_or_just_as_safe(seed):
         assert "noise" in str(error)  # noqa: PT017
 
 
+@pytest.mark.second_tier("training")
 def test_the_noise_depends_neither_on_the_default_generator_nor_on_the_algorithm_s_count_of_rounds():
     with jax.default_prng_impl("unsafe_rbg"):
         check_releases([(KEYS[0], DEVICES[0], False, HONEST[1])], local_steps=2, counts_rounds=False)

@@ -211,6 +211,7 @@ def secrets(monkeypatch):
     return spy
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("make", INTERFACES)
 def test_no_key_of_a_user_leads_to_the_noise(make, secrets):
     spy = Spy()
@@ -220,6 +221,7 @@ def test_no_key_of_a_user_leads_to_the_noise(make, secrets):
     assert list_descendants(spy.keys).isdisjoint(secrets.keys)
 
 
+@pytest.mark.second_tier("training")
 def test_the_search_finds_the_noise_of_a_script_that_holds_the_whole_problem(secrets):
     experiment = build(**PRIVATE, algorithm="dsgd")
     key = jax.random.key(5)

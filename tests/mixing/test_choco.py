@@ -46,6 +46,7 @@ def test_choco_is_the_algorithm_box_in_numpy():
     close(joined(state.devices[0].params), np.array(own), 1e-4)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_choco_without_compression_is_the_plain_average(problem):
     population = make_learners()

@@ -153,6 +153,7 @@ def test_choco_starts_its_copies_only_at_values_that_all_devices_know(problem):
     close(mixed["common"], x["common"])
 
 
+@pytest.mark.second_tier("training")
 def test_low_rank_without_error_feedback_gets_a_warning():
     def warn(algorithm, **more):
         return " ".join(describe_weaknesses(build(devices=4, algorithm=algorithm, compressor="low_rank:2", **more)))

@@ -101,6 +101,7 @@ def test_a_run_says_that_it_cannot_adapt_a_mixer_with_another_function(field):
     assert "cannot adapt the compression" in list_warnings(mixing=mixer)
 
 
+@pytest.mark.second_tier("training")
 def test_warnings_go_by_what_a_mixer_does():
     assert "use --compressor=bits:4" in list_warnings(mixing=ddjax.tree(compressor("bits:2"))._replace(name="mine"))
     assert not list_warnings(mixing=ddjax.server(compressor("bits:2"))._replace(name="tree"), consensus="neighbors")

@@ -55,6 +55,7 @@ def test_push_sum_reaches_the_exact_average_where_no_doubly_stochastic_matrix_ex
         assert np.abs(plain - start.mean(0)).max() > 0.1
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_tracking_over_push_sum_reaches_the_exact_mean():
     """With a frozen population, every row ends at the mean of the soft decisions, however often it was drawn."""

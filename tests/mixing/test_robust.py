@@ -152,6 +152,7 @@ def test_liars_tell_each_neighbour_something_else(spec):
     assert messages.peer["value"].sum() == DEVICES * (DEVICES - 1)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_colluding_liars_stay_as_near_to_the_mean_as_in_the_paper():
     """Baruch et al.: `s = ⌊n/2 + 1⌋ − m` and `Φ(z) = (n − m − s) / (n − m)`, with `z` from a table of `Φ`."""
@@ -198,6 +199,7 @@ def test_lies_about_soft_decisions_are_points_of_the_simplex(kind):
         assert (value.argmax(-1) == s[1:].mean(0).argmin(-1)).all()
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_scores_are_those_of_the_honest_devices(tmp_path, capsys):
     flags = [*FAST, "--devices=6", "--byzantine=noise:0.34", f"--output_dir={tmp_path}"]

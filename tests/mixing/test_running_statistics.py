@@ -76,6 +76,7 @@ def test_no_compressor_gets_statistics(case):
     assert {size % 3 for size in sizes} == {0}
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("case", sample(CASES, 0, slow=1), ids=name_case)
 def test_no_algorithm_compresses_statistics(case):
     """A compressor that loses everything gives the statistics of one that loses nothing, while nothing is learned."""

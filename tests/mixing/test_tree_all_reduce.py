@@ -19,6 +19,7 @@ from ddjax.testing import check_mixer
 KEY = jax.random.key(0)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_the_tree_gives_the_mean():
     check_mixer(ddjax.tree, loop=lambda x, w: np.broadcast_to(x.mean(0), x.shape))
@@ -89,6 +90,7 @@ def test_a_nearly_constant_message_is_compressed_to_numbers():
     assert np.isfinite(compressor("uint8").compress(KEY, x)).all()
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 @pytest.mark.parametrize("system", [ddjax.fedavg, ddjax.scaffold])
 def test_servers_compress_both_ways(system):

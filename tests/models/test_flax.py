@@ -306,6 +306,7 @@ class Cnn(linen.Module):
         return linen.Dense(3)(linen.avg_pool(x, (2, 2), (2, 2)).reshape(len(x), -1))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.accelerator
 def test_a_cnn_learns_as_a_plain_loop():
     x = RNG.normal(size=(6, 8, 8, 2)).astype(np.float32)

@@ -178,6 +178,7 @@ def mark_case(library, kind, transform):
     )
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("library", "kind", "transform"),
     [*itertools.starmap(mark_case, itertools.product(("nnx", "linen"), LAYERS, TRANSFORMS))],
@@ -215,6 +216,7 @@ def test_a_result_has_the_origin_of_the_array_that_it_only_passes_on():
     assert others[3] is rows
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"epsilon": 8.0}, {"client_epsilon": 8.0}])
 def test_a_constant_under_remat_is_no_obstacle_to_privacy(settings):
@@ -226,6 +228,7 @@ def test_a_constant_under_remat_is_no_obstacle_to_privacy(settings):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), *(run.variables() for run in runs))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"compressor": "top_k:0.3"}, {"epsilon": 8.0}, {"optimizer": "adam"}])
 def test_a_complex_weight_learns_as_its_two_parts_do(settings):
@@ -258,6 +261,7 @@ def test_a_table_from_a_key_stays_on_its_device():
     assert [*frozen.arrays] == ["mask", "phases"]
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_set_view_switches_a_layer_off_in_evaluation_and_a_constructor_may_read_constants():
     class Shift(nnx.Module):
@@ -294,6 +298,7 @@ def test_fp8_scales_are_refused(is_bridged):
         build(dataset=RUN["dataset"], models=(lambda rngs: nnx.bridge.ToNNX(layer, rngs=rngs)) if is_bridged else layer)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_muon_steps_on_a_built_in_model_as_on_its_matrices_in_the_layout_of_flax():
     optimizer = optax.contrib.muon(0.1)
@@ -310,6 +315,7 @@ def test_muon_steps_on_a_built_in_model_as_on_its_matrices_in_the_layout_of_flax
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-3), after, optax.apply_updates(before, updates))
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_device_with_a_feature_view_gets_examples_that_fit_its_variables():
     model = linen.Dense(CLASSES)

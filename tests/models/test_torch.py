@@ -286,6 +286,7 @@ def test_a_network_that_two_files_define_is_refused_if_it_is_used(tmp_path):
         build_model("Twice", (4,), 3)(nnx.Rngs(0))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_batch_norm_without_running_statistics_is_refused():
     def network():

@@ -153,6 +153,7 @@ def test_a_stored_conversion_takes_new_parameters_and_a_damaged_one_is_replaced(
     assert path.read_bytes() != damaged
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_a_refused_conversion_is_not_stored(cache, monkeypatch):
     monkeypatch.setitem(export.OPERATIONS, "relu.default", lambda x: x)

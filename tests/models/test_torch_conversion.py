@@ -111,6 +111,7 @@ def change_gradients(x):
     return torch.cat([x / scale + (x * x).data, binarize(x, -2.0), x.new_zeros(x.size(0), 1)], 1)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_no_grad_and_a_custom_backward_shape_the_gradients():
     assert_like_pytorch(Around(change_gradients, 13), 2 * normal(5, 6))
@@ -135,6 +136,7 @@ class AuxiliaryHead(nn.Module):
         return (self.side(x), self.head(x)) if self.training else self.head(x)
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_the_output_of_evaluation_mode_is_trained():
     assert_like_pytorch(AuxiliaryHead(), normal(5, 6))
@@ -155,6 +157,7 @@ class Packed(nn.Module):
         return self.head(outputs.mean(1) + torch.cat([*cell], 1) + self.bags(ids))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_packed_sequences_and_masks_skip_padding_also_of_an_empty_text():
     assert_like_pytorch(Packed(), np.array([[1, 2, 0, 0], [0, 0, 0, 0], [3, 8, 5, 7], [4, 4, 6, 0], [2, 0, 0, 0]]))
@@ -194,6 +197,7 @@ def test_a_mistranslation_is_refused_with_the_first_layer_that_differs(monkeypat
         convert(nn.Sequential(*layers), (6,))
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_hook_that_changes_gradients_is_refused_even_behind_weights_of_zero():
     def reverse(x):
         if x.requires_grad:
@@ -206,6 +210,7 @@ def test_a_hook_that_changes_gradients_is_refused_even_behind_weights_of_zero():
         convert(network, (6,))
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_the_check_accepts_randomness_and_dependence_on_the_dtype_and_leaves_the_module_as_it_is():
     class Noise(nn.Module):

@@ -8,7 +8,6 @@ import optax
 import pytest
 from sklearn.datasets import load_digits
 from testlib import tiny_runs
-from testlib.samples import sample
 from testlib.tiny_runs import BASE, base_settings
 
 import ddjax
@@ -153,11 +152,15 @@ def test_batch_norm_refuses_a_single_value_per_channel():
 REFUSED = {"co_regularization", "corlsr", "ffa_lora", "fedsa_lora"}
 
 
-# `test_testing.py` interrupts every algorithm in memory. These store more than models, and so are always resumed here.
-STATEFUL = ("ad_psgd", "async_distillation", "dual_distillation", "fml", "moon")
-
-
-@pytest.mark.parametrize("algorithm", sample(ALGORITHMS.own, 0, slow=1, always=(*STATEFUL, *REFUSED)))
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        pytest.param(
+            name, marks=[pytest.mark.second_tier("extensions")] if name != "distillation" else [pytest.mark.slow]
+        )
+        for name in ALGORITHMS.own
+    ],
+)
 def test_every_algorithm_survives_an_interruption_or_is_refused(algorithm, tmp_path):
     def interrupt(metrics):
         if metrics["round"] == 2:

@@ -54,6 +54,7 @@ def train(settings):
     return evaluation, sorted(tuple(row.values()) for row in links), experiment.facts["digest"]
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("case", sample(CASES, quick=0, slow=0, always=MAIN, part="training"))
 def test_a_run_equals_that_on_the_dense_matrix(case):
     found, found_links, found_digest = train(case)
@@ -63,6 +64,7 @@ def test_a_run_equals_that_on_the_dense_matrix(case):
     np.testing.assert_allclose([*found.seconds.values()], [*expected.seconds.values()], rtol=1e-5)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_totals_by_device_count_the_links_of_each_round():
     settings = {"topology": "fresh_erdos_renyi:0.004", "devices": 520, "clock": ""}

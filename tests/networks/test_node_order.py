@@ -34,6 +34,7 @@ def test_an_owner_sits_on_the_node_that_has_its_name():
     assert experiment.facts["owners"]["devices"] == [*experiment.topology.nodes] == ["east", "west"]
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
 def test_a_sweep_describes_its_graph_and_no_unused_reference_set(capsys):

@@ -28,6 +28,7 @@ def test_only_settings_that_change_a_comparison_count_as_withheld():
     }
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
 def test_a_sweep_says_what_a_method_lacks_and_keeps_unrelated_parameters_apart(capsys):
@@ -49,6 +50,7 @@ def test_a_sweep_says_what_a_method_lacks_and_keeps_unrelated_parameters_apart(c
         assert "decay" not in caption
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
 def test_a_rule_has_its_title_in_a_stored_sweep(tmp_path):

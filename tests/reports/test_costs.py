@@ -11,6 +11,7 @@ from ddjax.reports.figures import run_figures
 from ddjax.storage.costs import recompute_simulated_costs
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_run_of_the_first_version_is_timed_by_hand(tmp_path, monkeypatch, capsys):
     """D-SGD on a ring of 4 linear models with 4 inputs and 3 classes: 60 bytes to each of two neighbours."""
@@ -30,6 +31,7 @@ def test_a_run_of_the_first_version_is_timed_by_hand(tmp_path, monkeypatch, caps
         recompute_simulated_costs(run, columns, "phones")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_run_is_timed_on_a_processor_that_rounds_its_quadratics_otherwise(tmp_path, monkeypatch):
     settings = {"algorithm": "dsgd", "dataset": "quadratic", "devices": 4, "rounds": 4, "verbose": False}

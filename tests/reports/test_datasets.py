@@ -58,6 +58,7 @@ def test_each_dataset_has_its_own_target_and_small_costs_have_two_digits():
     assert "first reaches 70 % on easy and 20 % on hard" in table.attrs["caption"]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_saved_report_has_the_figures_of_each_dataset(tmp_path):
     report = ddjax.report(tabulate(([8], [16])))
     report.save(tmp_path)
@@ -69,6 +70,7 @@ def test_a_saved_report_has_the_figures_of_each_dataset(tmp_path):
     assert buttons == [("0", "D-SGD"), ("1", "FedAvg")]
 
 
+@pytest.mark.second_tier("integration")
 def test_one_class_has_one_name_with_any_width_of_its_inputs(tmp_path):
     def sweep(width):
         class Net(nnx.Module):

@@ -44,6 +44,7 @@ def rearrange(table, rng):
     return parts if rng.integers(2) else pd.concat(parts)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("seed", range(12))
 def test_a_rearranged_table_gives_the_same_report_and_the_means_of_pandas(seed):
     rng = np.random.default_rng(seed)
@@ -167,6 +168,7 @@ def test_rows_that_differ_in_two_settings_name_both():
     assert "batch size (8 for D-SGD; 32 for D-SGD, Ours)" in caption(tables)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_stopped_runs_are_seeds_of_one_configuration(tmp_path):
     small = {"algorithm": "dsgd", "models": "linear", "devices": 4, "rounds": 4, "eval_every": 2, "verbose": False}

@@ -81,6 +81,7 @@ def test_a_wrong_target_is_refused(options, message):
         ddjax.report(RESULTS).table(**options)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_the_command_takes_a_target(tmp_path, capsys):
     sweep = make_sweep(tmp_path / "sweep", dict.fromkeys(("local", "dsgd", "distillation"), (8,)))

@@ -143,6 +143,7 @@ def test_a_categorical_axis_and_panels():
     assert figure.axes[0].get_ylim() == figure.axes[1].get_ylim()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_captions_name_no_flags_commands_or_files(tmp_path):
     folder = make_sweep(tmp_path / "sweep")
@@ -153,6 +154,7 @@ def test_captions_name_no_flags_commands_or_files(tmp_path):
     assert not [caption for caption in captions if re.search(r"--\w|ddjax|\.csv", caption)]
 
 
+@pytest.mark.second_tier("integration")
 def test_consensus_rules_beside_another_algorithm_have_colours_of_their_own():
     rules = ["gradient", "tracking", "neighbors", "fresh_tracking"]
     graphs = ["ring", "torus"]
@@ -281,6 +283,7 @@ def test_who_misses_or_loses_a_target_stays_in_the_figure():
     assert not report.table(metric="bytes", numbers=True)["best"].any()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_the_calls_on_a_page_draw_its_figures(tmp_path):
     report = ddjax.report(str(make_sweep(tmp_path / "sizes")), where={"algorithm": ["local", "distillation"]})
@@ -408,6 +411,7 @@ def test_a_sweep_keeps_its_gaps_its_warnings_and_its_colours(tmp_path):
     assert [line.get_color() for line in part.values()] == [whole[label].get_color() for label in part]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_study_and_its_folder_give_geometric_means_and_slopes(tmp_path):
     """On ½ ‖θ − θ*‖², a step of size 0.1 multiplies the squared gradient norm by 0.81."""

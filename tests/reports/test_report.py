@@ -317,6 +317,7 @@ def test_labels_tell_apart_what_is_left_at_its_default(tmp_path):
     assert found.labels == ["D-SGD", "D-SGD, compressor=uint8"]
 
 
+@pytest.mark.second_tier("integration")
 def test_what_a_report_leaves(reported):
     there = {path.name for path in reported.iterdir()}
     figures = [f"{name}_vs_devices" for name in ("accuracy", "worst_device", "disagreement", "time")]
@@ -387,6 +388,7 @@ def test_a_sweep_with_a_clock_is_drawn_against_time_and_energy(sweep):
     assert [line.x.tolist() for line in lines["accuracy_vs_joules_lan-devices=8"]] == 4 * [[70, 140, 210]]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.usefixtures("sketched")
 def test_a_report_is_made_anew_in_its_place(tmp_path):

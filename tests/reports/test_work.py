@@ -62,6 +62,7 @@ def test_the_refusal_of_any_algorithms_does_not_depend_on_their_order():
     assert refusal.endswith("fedprox has --local_steps=5, unlike extra; give --local_steps=1 for all of them")
 
 
+@pytest.mark.second_tier("integration")
 def test_the_flag_of_the_refusal_gives_a_method_and_scaffold_equal_steps():
     with pytest.raises(InputError, match="give local_steps=1"):
         ddjax.sweep(**SMALL, algorithm=["scaffnew", "scaffold"])

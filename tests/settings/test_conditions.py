@@ -180,6 +180,7 @@ def test_a_dash_says_whether_a_run_had_no_clock_or_missed_the_target():
     assert "**" not in ddjax.report(results_of(timed[0], {"algorithm": "fedavg"})).markdown(metric="time")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_runs_on_two_versions_of_a_file_are_no_duplicates(tmp_path):
     x = np.random.default_rng(0).normal(size=(200, 3)).astype("float32")

@@ -38,6 +38,7 @@ def test_a_parameter_of_an_algorithm_takes_a_formula():
     assert (run.settings.pull, run.settings.fit_iterations) == (0.125, 8)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_runs_have_the_bits_of_their_numbers_and_form_one_curve(tmp_path, capsys):
     """With 8 devices, the formula gives the other value of the list, and both curves have that point."""

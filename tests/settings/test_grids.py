@@ -174,6 +174,7 @@ def test_a_setting_of_a_grid_replaces_a_shared_one_that_it_excludes():
     assert listed(later, "local_steps", "local_epochs") == [(1, 2)]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_run_of_two_grids_has_both_labels_and_is_executed_once(tmp_path):
     grid, seen = [{"learning_rate": [0.01, 0.1], "label": 0}, {"learning_rate": [0.1, 0.2], "label": 1}], []

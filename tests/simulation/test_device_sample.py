@@ -15,6 +15,7 @@ RUN = {"dataset": "digits", "models": "linear", "devices": 12, "rounds": 6, "eva
 SECOND_TIER = pytest.mark.second_tier("training")
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize(
     ("settings", "size"),
     [
@@ -58,6 +59,7 @@ def test_the_models_of_all_devices_are_kept():
     assert run.summary["models"]["kept"] == 12
 
 
+@pytest.mark.second_tier("training")
 def test_a_sweep_draws_a_sample_for_each_seed_and_its_report_says_so(tmp_path):
     settings = RUN | {"algorithm": "dsgd", "devices": [3, 12], "eval_devices": 4}
     results = ddjax.sweep(**settings, seeds=2, output_dir=tmp_path, verbose=False)
@@ -70,6 +72,7 @@ def test_a_sweep_draws_a_sample_for_each_seed_and_its_report_says_so(tmp_path):
     assert "sample's worst device" in report.markdown(metric="worst_device").lower()
 
 
+@pytest.mark.second_tier("training")
 def test_the_files_of_a_run_end_with_the_scores_of_all_devices(tmp_path):
     ddjax.train(**RUN, algorithm="local", eval_devices=3, eval_all_at_end=True, output_dir=tmp_path, verbose=False)
     assert pd.read_csv(tmp_path / "metrics.csv")["evaluated_devices"].tolist() == [3, 3, 12]
@@ -97,6 +100,7 @@ def test_a_sample_that_would_leave_out_a_model_is_refused_with_a_sufficient_size
         check_sample_size(26, [first, 4, 96 - first])
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_sample_without_local_test_sets_leaves_their_columns_empty():
     x = np.random.default_rng(0).normal(size=(110, 2)).astype(np.float32)

@@ -44,6 +44,7 @@ def list_rows(settings):
     return rows.drop(columns=["seconds_train", "rounds_per_second"]).replace("", np.nan).astype(float)
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("case", sample([*CASES], 0, slow=2, always=("sparse ring", "top_k", "epochs", "cnn")))
 def test_a_gpus_plan_gives_the_results_of_a_cpus(monkeypatch, case):
     """Five rounds are a block and a remainder. The memory suffices only for small chunks."""
@@ -55,6 +56,7 @@ def test_a_gpus_plan_gives_the_results_of_a_cpus(monkeypatch, case):
     assert rows.filter(like="bytes").equals(expected.filter(like="bytes"))
 
 
+@pytest.mark.second_tier("training")
 def test_one_program_with_a_fixed_block_runs_any_number_of_rounds(monkeypatch):
     use_hardware(monkeypatch, "gpu")
     simulation = build(**base_settings("dsgd", rounds=47, eval_every=13)).simulation
@@ -84,6 +86,7 @@ def test_a_run_compiles_its_rounds_once_and_can_still_pause_anywhere(monkeypatch
     assert int(simulation.advance(KEY, simulation.init(KEY), simulation.zeros(), 17)[0].round) == 17
 
 
+@pytest.mark.second_tier("training")
 def test_a_run_that_diverges_inside_a_block_reports_that_round(monkeypatch):
     settings = base_settings("dsgd", dataset="synthetic_regression", learning_rate=2, rounds=200, eval_every=200)
     messages = []
@@ -96,6 +99,7 @@ def test_a_run_that_diverges_inside_a_block_reports_that_round(monkeypatch):
     assert int(re.search(r"round (\d+)", messages[0])[1]) % 10 > 1
 
 
+@pytest.mark.second_tier("training")
 def test_a_sweep_with_a_gpus_plan_is_one_batch_with_the_results_of_single_runs(monkeypatch, tmp_path):
     settings = base_settings("distillation", learning_rate=[0.1, 1e9], seeds=2, rounds=25, eval_every=12, verbose=False)
     with pytest.warns(UserWarning, match="2 of"):
@@ -107,6 +111,7 @@ def test_a_sweep_with_a_gpus_plan_is_one_batch_with_the_results_of_single_runs(m
     assert set(pd.read_csv(tmp_path / "timings.csv")["runs_at_once"]) == {4}
 
 
+@pytest.mark.second_tier("training")
 def test_a_resumed_run_follows_its_stored_plan_whatever_is_free_then(monkeypatch, tmp_path):
     settings = base_settings("dsgd", output_dir=tmp_path, verbose=False, rounds=10, eval_every=10, checkpoint_every=10)
     use_hardware(monkeypatch, "gpu", memory=2**17)
@@ -135,6 +140,7 @@ def test_a_profile_names_training_mixing_and_evaluation(algorithm):
     assert re.search(r'[/"]evaluation/', evaluation)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_an_odd_row_on_a_tiny_device_ends_no_run_in_a_block_or_a_batch(monkeypatch):
     x = np.random.default_rng(0).normal(size=(420, 4)).astype(np.float32)

@@ -69,6 +69,7 @@ def test_a_masked_message_takes_no_latency_beside_another_of_its_kind(measure):
     assert measure(**make_protocol(send_again)) == pytest.approx(once)
 
 
+@pytest.mark.second_tier("training")
 def test_a_protocol_selects_devices_by_a_flat_mask_and_names_the_shapes_of_a_wrong_one(measure):
     def run(mask):
         return measure(**make_protocol(lambda s, net, targets: net.distill(targets, mask=mask)))

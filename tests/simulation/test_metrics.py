@@ -17,6 +17,7 @@ from ddjax.simulation import blocks
 from ddjax.simulation.metrics import evaluate_devices, score_local_test_sets
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.parametrize("rounds", [0, 3], ids=["equal models", "different models"])
 def test_one_pass_over_blocks_gives_the_metrics_of_numpy(rounds, monkeypatch):
     use_hardware(monkeypatch, evaluated_decisions=64 * 32)  # neither set is a multiple of the block

@@ -105,6 +105,7 @@ def test_several_shards_give_the_numbers_of_one(arguments):
     assert out.strip() == "the same", errors
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_stored_tree_of_five_devices_continues_on_two_shards(tmp_path, monkeypatch):
     folder = copied("1189b81d", "train/tree", tmp_path)
@@ -210,6 +211,7 @@ np.testing.assert_allclose(simulation.measure(state).disagreement, decisions.var
 """
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_the_shards_of_an_evaluation_do_not_wait_for_each_other_after_each_block_of_devices(launch):
     process = launch([sys.executable, "-c", EVALUATION], cwd=ROOT / "tests")
@@ -242,6 +244,7 @@ for algorithm in ("fedavg", "dsgd"):
 """
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_a_model_with_the_statistics_of_its_batch_has_one_score_on_any_number_of_shards(launch):
     process = launch([sys.executable, "-c", POOLED_EVALUATION])

@@ -61,6 +61,7 @@ def test_a_run_cut_in_two_is_the_same_to_the_bit(tracking):
     equal(totals, both)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["distillation", "choco", "fedavg"])
 @pytest.mark.accelerator
@@ -81,6 +82,7 @@ def test_a_run_on_all_chips_equals_single_rounds_on_one(name):
     close(jax.device_get(found), jax.device_get(expected), 1e-4)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.accelerator
 def test_a_resumed_run_is_the_same_to_the_bit(tracking, tmp_path, caplog):
     checkpoints = Checkpoints(tmp_path / "checkpoints")
@@ -299,6 +301,7 @@ def test_a_program_that_was_compiled_is_not_compiled_again(problem, caplog):
             assert compiled not in caplog.text
 
 
+@pytest.mark.second_tier("training")
 def test_measures_against_numpy(monkeypatch):
     """In one block, and in blocks of 16, which do not divide the 60 examples."""
     problem, population = small_problem(), make_learners(("linear", "mlp"))

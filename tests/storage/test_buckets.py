@@ -127,6 +127,7 @@ def test_training_outlasts_an_outage_and_keeps_the_local_copy(monkeypatch):
     assert ddjax.load_run(local).summary["loss"] == run.summary["loss"]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @posix_only
 def test_a_sweep_continues_from_the_bucket_alone(bucket, monkeypatch, capsys, tmp_path):

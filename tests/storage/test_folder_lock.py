@@ -67,6 +67,7 @@ def start(code, folder, host):
             process.kill()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("host", [socket.gethostname(), "node17"], ids=["same host", "other host"])
 def test_a_living_process_keeps_its_folder_and_a_killed_one_loses_it(tmp_path, host):
     with start(HOLD, tmp_path, host) as process:
@@ -97,6 +98,7 @@ def test_the_file_of_a_killed_run_of_an_earlier_release_does_not_block(tmp_path)
     lock.release()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_suspended_run_on_another_host_writes_nothing_after_it_has_lost_its_folder(tmp_path):
     def read_files():

@@ -315,6 +315,7 @@ def test_every_state_of_a_bucket_can_be_reported_and_no_shard_needs_the_runs_of_
     assert counts == {2, 3, 4}
 
 
+@pytest.mark.second_tier("integration")
 def test_a_shard_neither_replaces_nor_overlooks_what_another_has_stored_meanwhile(bucket):
     flags = [*RUN, "--seeds=2", "--runs_at_once=1", f"--output_dir={URL}"]
     assert sweep(*flags) == 0
@@ -383,6 +384,7 @@ def test_the_cached_copy_of_a_dataset_serves_during_an_outage(bucket):
         remote.find_local_copy("flaky://b/other.csv")
 
 
+@pytest.mark.second_tier("integration")
 def test_an_http_server_that_is_busy_or_signs_its_links_leaves_the_cached_copy_in_use(bucket):
     pytest.importorskip("aiohttp")
     content = b"a,b\n1,x\n"

@@ -86,6 +86,7 @@ def test_a_checkpoint_says_what_it_lacks(tmp_path, monkeypatch, capsys):
     assert "does not fit the data" in capsys.readouterr().err
 
 
+@pytest.mark.second_tier("integration")
 def test_stored_runs_are_drawn_together(tmp_path):
     """What the first format calls fedmd is server_distillation today."""
     runs = [run for commit in (FIRST, SECOND) for run in sorted((unpacked(commit) / "train").iterdir())]
@@ -95,6 +96,7 @@ def test_stored_runs_are_drawn_together(tmp_path):
     assert drawn.count("<!-- FedMD") == 1
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_the_same_files_may_lie_elsewhere(tmp_path, monkeypatch, capsys):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

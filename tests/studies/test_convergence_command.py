@@ -146,6 +146,7 @@ def test_mistakes_are_one_line(tmp_path, capsys, flags, message):
     assert not out.exists()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_algorithms_side_by_side(tmp_path):
     """Each algorithm has its own measures: one model of all data, isolated devices, a server; a graph only if used."""
@@ -167,6 +168,7 @@ def test_algorithms_side_by_side(tmp_path):
     assert all(f"| {name} |" in page for name in found)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_devices_alone_have_a_derived_step_too(tmp_path):
     out = tmp_path / "study"
@@ -229,6 +231,7 @@ def test_a_folder_that_holds_something_is_left_alone(tmp_path, capsys):
     assert [path.name for path in tmp_path.iterdir()] == ["mine.txt"]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_study_that_diverges_says_so(tmp_path, capsys):
     flags = ["--devices=4", "--learning_rate=9", "--rounds=2000", "--points=5", f"--output_dir={tmp_path / 'study'}"]
     assert call(*flags) == 3

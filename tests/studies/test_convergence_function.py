@@ -52,6 +52,7 @@ def tuned(folder):
     return study(**TUNED, dataset=SPECS, output_dir=folder)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_quadratic_has_the_requested_constants_and_the_study_finds_them(tuned):
     hessians, offsets, optimum = read_quadratics(SPECS[0])
     np.testing.assert_allclose(np.linalg.eigvalsh(hessians)[:, [0, -1]], [[0.5, 2]] * 6)

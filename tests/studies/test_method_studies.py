@@ -128,6 +128,7 @@ def test_a_stored_method_with_wrong_counts_does_not_continue(stored, name, setti
         ddjax.train(algorithm=name, **settings, output_dir=name, resume=True)
 
 
+@pytest.mark.second_tier("extensions")
 def test_a_stored_study_says_what_has_changed(stored):
     before = pd.read_csv("study/runs.csv")
     settings = {"dataset": "quadratic:1:2", "target_error": 1e-4, "rounds": 100, "points": 5, "cost": "examples"}

@@ -61,6 +61,7 @@ def assert_same_curves(first, second):
 PENALIZED = sorted(WITH_LOSSES & {*distinct_algorithms(), "dfedsam", "centralized"})
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize("name", sample(PENALIZED, 1, slow=2, always=("dfedsam", "qffl", "gradient_tracking")))
 def test_the_penalties_equal_those_inside_a_loss(name):
     run = partial(study, algorithm=name, rounds=6, points=2, precision="float64", **NEEDS.get(name, {}))
@@ -129,6 +130,7 @@ def test_linear_convergence_gets_its_rate_although_it_ends_in_rounding(tmp_path)
     np.testing.assert_allclose(axis.lines[0].get_xydata()[0], [0, 0.5])
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("target", "labels"), [(1e-2, ["target"]), (1e-12, [])])
 def test_a_figure_marks_only_a_target_within_its_axes(target, labels):
     result = study(dataset="quadratic:1:2:1:1", devices=4, rounds=30, target_error=target)  # ends at 0.9⁶⁰ / 2 ≈ 0.001
@@ -189,6 +191,7 @@ def test_a_study_with_derived_rounds_grows_by_seeds(tmp_path):
     assert run().runs["step_size"].tolist() * 3 == run(seeds=3).runs["step_size"].tolist()
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_released_study_grows_unless_it_has_a_corrected_error(tmp_path, monkeypatch):
     solve = np.linalg.solve
@@ -277,6 +280,7 @@ def test_a_large_sparse_file_trains_resumes_and_predicts_as_a_dense_one(tmp_path
     pd.testing.assert_frame_equal(ddjax.load_run(tmp_path / "run").predict(path), dense.predict(path))
 
 
+@pytest.mark.second_tier("integration")
 def test_fedavg_stops_at_the_published_distances_in_the_counterexample_of_li_et_al():
     """The distances are those of `plot/example.mat` in github.com/lx10077/fedavgpy."""
     data = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/published_problems.py"))["build_counterexample"]()

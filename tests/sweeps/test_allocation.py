@@ -130,6 +130,7 @@ np.testing.assert_allclose(sweep("moved")[0], whole, rtol=1e-9)
 """
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 @pytest.mark.slow
 @pytest.mark.parametrize(
@@ -172,6 +173,7 @@ print("accelerators", pd.read_csv("sweep/timings.csv")["accelerators"].tolist())
 """
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_run_that_was_spread_for_speed_survives_a_failure_of_its_collectives(launch, tmp_path):
     output, errors = launch([sys.executable, "-c", FAILING_COLLECTIVES], cwd=tmp_path).communicate()

@@ -40,6 +40,7 @@ def batched(tmp_path_factory):
     return folder
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.accelerator
 def test_each_run_of_a_batch_has_its_own_results_bytes_and_divergence(batched, tmp_path):
     assert call(*GRID, "--runs_at_once=1", f"--output_dir={tmp_path}") == 3

@@ -90,6 +90,7 @@ def test_two_workers_give_the_tables_of_a_local_sweep(tmp_path, capsys, workers)
     assert next((there / "tensorboard").rglob("events.*"))
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @posix_only
 def test_runs_on_workers_save_themselves_when_the_client_gets_a_signal(tmp_path, capsys, monkeypatch, workers):

@@ -141,6 +141,7 @@ def test_the_peak_grows_with_the_programs_until_the_cache_is_full():
     assert kept == more == 32 * one > 0
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("hardware", [{}, {"gpus": 1, "gpu_gigabytes": 80}])
 def test_the_peak_has_the_copies_that_writing_a_checkpoint_makes(hardware):
     """A run with 2.7 GB of state took 11.6 GB while it saved that state, and 4.6 GB while it trained."""

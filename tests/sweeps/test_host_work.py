@@ -44,6 +44,7 @@ def test_algorithms_with_equal_models_share_their_evaluation_and_their_start(com
     assert has_average.to_dict() == {name: name == "dsgd" for name in algorithms}
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("algorithm", ["distillation", "dsgd", "fedavg", "fml"])
 def test_shared_programs_give_the_results_of_a_single_run(algorithm):
     settings = TINY | {"algorithm": algorithm, "private_test": 0.2 if algorithm == "dsgd" else None}
@@ -61,6 +62,7 @@ def test_a_batch_calls_no_program_per_run_and_evaluation(compiled, monkeypatch):
     assert max(compiled.values()) == 1
 
 
+@pytest.mark.second_tier("integration")
 def test_a_callback_gets_the_state_of_its_own_run_in_a_batch():
     class Norm(ddjax.Callback):
         def on_evaluation(self, run):

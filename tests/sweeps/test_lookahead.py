@@ -93,6 +93,7 @@ def test_the_loops_of_a_study_compile_at_the_same_time_and_only_once(node, chang
     assert [len(node.threads[name]) for name in ("advance", "measure")] == [2, 2]
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_single_run_compiles_its_loop_beside_its_evaluation(node):
     barrier = require_overlap(node, {"advance", "measure"}, 2)
@@ -101,6 +102,7 @@ def test_a_single_run_compiles_its_loop_beside_its_evaluation(node):
     assert len(node.threads["advance"]) == len(node.threads["measure"]) == 1
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_algorithms_share_the_evaluation_of_equal_models(node):
     both = sweep(algorithm=["local", "distillation"], devices=2, reference_batch_size=8)
@@ -110,6 +112,7 @@ def test_algorithms_share_the_evaluation_of_equal_models(node):
         np.testing.assert_array_equal(table["disagreement"], alone["disagreement"])
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_an_error_of_the_compiler_fails_only_its_run(node, tmp_path):
     def refuse(name, module):
@@ -122,6 +125,7 @@ def test_an_error_of_the_compiler_fails_only_its_run(node, tmp_path):
     assert {*table["devices"]} == {2, 4}
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 @pytest.mark.slow
 def test_a_signal_does_not_wait_for_the_programs_of_later_runs(node, monkeypatch, tmp_path):
@@ -168,6 +172,7 @@ sys.exit(ddjax_command.main())
 """
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 @pytest.mark.slow
 def test_an_interrupted_command_ends_although_a_compilation_never_does(launch, tmp_path):
@@ -179,6 +184,7 @@ def test_an_interrupted_command_ends_although_a_compilation_never_does(launch, t
     assert "interrupted (SIGUSR1); finished runs and checkpoints are kept" in errors
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_users_components_never_run_at_the_same_time(node):
     def use_global_generator(kind):
@@ -216,6 +222,7 @@ def test_users_components_never_run_at_the_same_time(node):
     assert built_ahead == {"reader", "partition", "topology"}  # the tracer reuses the models' traces from the planning
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_nothing_is_compiled_beside_a_run_on_several_gpus(node, monkeypatch):
     for module in (worker, compiler_threads):

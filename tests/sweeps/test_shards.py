@@ -128,6 +128,7 @@ def test_an_array_job_gives_the_numbers_of_the_shard(monkeypatch, recorded, task
     assert [warning in text for text in warnings] == ([True] if warning else [])
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_status_names_the_tasks_to_resubmit_and_they_run_only_their_shards(tmp_path, monkeypatch, capsys):
     def submit(task, tasks, callbacks=()):

@@ -213,6 +213,7 @@ def copied(finished, tmp_path):
     return shutil.copytree(finished, tmp_path / "sweep")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_repeated_command_restores_truncated_tables(tmp_path, finished):
     out = copied(finished, tmp_path)
@@ -244,6 +245,7 @@ def test_another_sweep_is_not_mixed_in(tmp_path, capsys, finished):
     assert files(out) == before
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_sweep_of_an_earlier_version_goes_on_and_may_grow(tmp_path, capsys, finished):
     """The older version had one setting less, and its cells had other names."""
@@ -338,6 +340,7 @@ def test_a_half_written_file_is_moved_aside_and_written_anew(tmp_path, capsys, f
     assert (out / "results.csv").read_bytes() == results
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_full_disk_ends_the_sweep_with_one_line_and_whole_cells(tmp_path, capsys, monkeypatch, finished):
     out, written = copied(finished, tmp_path), []
@@ -502,6 +505,7 @@ def test_a_cell_that_fails_is_recorded_and_the_rest_go_on(tmp_path, capsys, monk
     assert not list((out / "failed").iterdir())
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_scalars_for_tensorboard(tmp_path):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

@@ -95,6 +95,7 @@ def test_a_killed_sweep_loses_only_the_rounds_since_its_last_checkpoint(tmp_path
         assert read_results(damaged) == read_results(whole)
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 def test_a_sweep_that_grows_continues_its_checkpoints(tmp_path, capsys):
     whole, cut, narrow = (tmp_path / name for name in ("whole", "cut", "narrow"))
@@ -138,6 +139,7 @@ def sweep_and_log(**settings):
     return table, rounds
 
 
+@pytest.mark.second_tier("integration")
 @posix_only
 def test_runs_continue_from_their_own_rounds_in_any_batch_and_shard(tmp_path, capsys, undisturbed):
     flags = [*RATE_FLAGS, f"--output_dir={tmp_path}"]
@@ -162,6 +164,7 @@ def choose_if_idle(self, process, programs, starting, choose=pool.Pool._choose):
     return None if self._running or starting else choose(self, process, programs, starting)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_further_value_trains_only_the_new_runs(tmp_path, undisturbed):
     ddjax.sweep(**RATES | {"learning_rate": [0.1, 0.3]}, output_dir=tmp_path)
     table, rounds = sweep_and_log(**RATES, output_dir=tmp_path)
@@ -170,6 +173,7 @@ def test_a_further_value_trains_only_the_new_runs(tmp_path, undisturbed):
     pd.testing.assert_frame_equal(table, undisturbed, rtol=1e-4)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.filterwarnings("ignore:.*a batch failed")
 @pytest.mark.parametrize("failures", [0, 1, 2], ids=["the batch", "a run too", "both attempts of a run"])
 def test_a_lack_of_memory_loses_no_round_and_repeats_no_finished_run(tmp_path, monkeypatch, undisturbed, failures):

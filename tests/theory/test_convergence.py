@@ -132,6 +132,7 @@ def test_gradients_are_those_of_the_normal_equations(float64):
     np.testing.assert_allclose(values, phase.loss + weight * phase.distillation_loss, rtol=1e-10)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_quantities_of_distillation_against_a_loop(problem):
     """Classes, squared distance: one device after another, with JAX's gradient of the formula itself."""
@@ -407,6 +408,7 @@ def test_curvature_of_a_network_is_that_of_its_whole_hessian(float64):
         assert end.loss == pytest.approx(float(value), rel=1e-10)
 
 
+@pytest.mark.second_tier("training")
 @pytest.mark.slow
 def test_the_mean_model_is_examined_where_parameters_are_averaged(float64):
     problem = regression()

@@ -93,6 +93,7 @@ def test_one_dataset_in_four_forms_gives_one_run(tmp_path):
         np.testing.assert_equal(run.models.weights(0), expected)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_dataset_of_hugging_face_with_images():
     datasets = pytest.importorskip("datasets")
     whole = datasets.Dataset.from_dict({"image": [*map(Image.fromarray, X)], "label": [("c", "a", "b")[y] for y in Y]})

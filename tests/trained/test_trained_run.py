@@ -203,6 +203,7 @@ class Small(nn.Sequential):
     np.testing.assert_allclose(run.models[1]("data.npz"), expected, atol=1e-5)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_network_for_signals_gets_signals(tmp_path, monkeypatch):
     pytest.importorskip("torch")
@@ -219,6 +220,7 @@ def test_a_network_for_signals_gets_signals(tmp_path, monkeypatch):
     np.testing.assert_allclose(run.models[1](x), network(run.tensor(x)).softmax(1).detach(), atol=1e-5)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_merged_adapters_and_only_the_named_network(tmp_path, monkeypatch):
     """Each device sees half of the columns; the file's other definitions must not be called."""

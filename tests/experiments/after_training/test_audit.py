@@ -41,6 +41,7 @@ def test_random_labels_are_recognized_once_they_are_memorized(tmp_path, flags, a
     assert last.measured["audit"].epsilon > epsilon
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_canaries_notice_that_noise_is_missing():
     flags = ["--devices=8", "--models=linear", "--rounds=40", "--batch_size=32", "--epsilon=1", "--algorithm=dsgd"]
@@ -52,6 +53,7 @@ def test_canaries_notice_that_noise_is_missing():
     assert canary_epsilon_bound(experiment.record, broken, experiment.population) > 2
 
 
+@pytest.mark.second_tier("extensions")
 @pytest.mark.slow
 def test_a_run_reports_its_audit_after_the_last_round(tmp_path):
     flags = [*FAST, "--dataset=synthetic_regression", "--proxy=linear", "--private_test=0.4", "--audit", "--delta=1e-6"]

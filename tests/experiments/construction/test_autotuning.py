@@ -112,6 +112,7 @@ def test_the_search_ends_at_its_time_limit_or_an_interrupt(search, monkeypatch, 
     assert late.describe().endswith("with no time for more")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_given_settings_stay_and_the_cache_follows_the_program(timed, cache):
     settings = dataclasses.replace(SMALL, autotune=True, device_chunk=2)

@@ -58,6 +58,7 @@ def test_the_early_estimate_agrees_with_the_problem_and_the_state(algorithm, mod
     assert float(figure) * {"MB": 1e6, "kB": 1e3}[unit] == pytest.approx(held, rel=0.05)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_a_run_is_refused_by_the_peak_that_the_compiler_plans(monkeypatch):
     settings = plain_record(

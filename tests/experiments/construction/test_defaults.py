@@ -82,6 +82,7 @@ def test_the_rate_follows_the_norm_of_the_inputs_and_under_privacy_only_that_of_
     assert find_rate(dense, **private) == find_rate(dense / 10, **private)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.usefixtures("sketched")
 def test_a_report_names_different_default_rates():
     results = ddjax.sweep(**SMALL, optimizer=["sgd", "adam"], rounds=1, verbose=False)
@@ -90,6 +91,7 @@ def test_a_report_names_different_default_rates():
     assert "learning rate" not in ddjax.report(results.query("optimizer == 'adam'")).table().attrs["caption"]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_resumed_run_takes_its_recorded_rate(tmp_path):
     settings = SMALL | {"eval_every": 1, "checkpoint_every": 1, "output_dir": tmp_path, "verbose": False}
     ddjax.train(**settings, rounds=1)

@@ -32,6 +32,7 @@ def test_only_hidden_layers_with_many_classes_get_a_rising_weight(keywords, roun
     assert (used.distillation_weight, used.distillation_warmup) == (10, rounds)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_round_of_the_warm_up_equals_a_round_with_that_constant_weight():
     # No device has a target before round 1, in which the factor is 0.1 + 0.9 / 3.
     settings = SMALL | {"models": "mlp_4", "rounds": 2, "reference_batch_size": 0, "polyak_limit": 0, "local_steps": 2}
@@ -70,6 +71,7 @@ def test_only_choco_sgd_with_low_rank_gets_an_initial_step_size():
     )
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("algorithm", ["distillation", "async_distillation"])
 def test_a_run_pays_for_the_examples_that_its_window_has_reached(algorithm, tmp_path):
     profile = tmp_path / "link.csv"

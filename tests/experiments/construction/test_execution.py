@@ -137,6 +137,7 @@ print(os.environ.get("XLA_FLAGS"), options.count(bytes([128 + 3600 % 128, 3600 /
 """
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_cores_wait_an_hour_for_each_other_but_the_environment_keeps_no_flag(launch):
     plain, configured = (launch([sys.executable, "-c", TIMEOUTS, mode]) for mode in ("plain", "configured"))

@@ -94,6 +94,7 @@ def test_a_resumed_run_has_the_same_scores(tmp_path, capsys):
         np.testing.assert_allclose(float(row[f"accuracy_private_{kind}"]), value)
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_personal_steps_add_scores_to_the_last_row_and_change_no_other_number(tmp_path):
     flags = [*FAST, "--algorithm=fedavg", "--private_test=0.3", "--personal_steps=0,4", "--examples_per_device=20"]

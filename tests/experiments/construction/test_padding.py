@@ -55,6 +55,7 @@ def test_regular_graphs_and_hubs_are_not_padded(topology):
     assert pad_links(links) is links
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "changes", "seeds", "is_shared"),
@@ -80,6 +81,7 @@ def test_seeds_share_a_program_if_that_changes_no_number(algorithm, changes, see
         assert list_rows(second).equals(list_rows(build(**settings, seed=seeds[1])))
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 def test_seeds_that_alternate_between_two_padded_sizes_compile_each_once():
     settings = base_settings("fedavg", **EPOCHS, devices=8)
@@ -95,6 +97,7 @@ def test_seeds_that_alternate_between_two_padded_sizes_compile_each_once():
 _PAIRS = [(algorithm, kind) for algorithm in distinct_algorithms() for kind in ("epochs", "graph")]
 
 
+@pytest.mark.second_tier("exhaustive")
 @pytest.mark.parametrize(("algorithm", "kind"), sample(_PAIRS, 0, slow=2, always=[("distillation", "graph")]))
 def test_no_algorithm_notices_its_padding(algorithm, kind):
     settings = base_settings(algorithm, **EPOCHS if kind == "epochs" else GRAPH)

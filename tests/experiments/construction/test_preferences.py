@@ -77,6 +77,7 @@ def test_planning_reads_a_file_once_for_all_numbers_of_devices(tmp_path):
     assert (len(runs), reading.call_count) == (6, 1)
 
 
+@pytest.mark.second_tier("integration")
 def test_a_run_reads_its_data_once(tmp_path, monkeypatch):
     x, y = draw_classes(3, 4000)
     np.savez(tmp_path / "data.npz", x=x, y=y)

@@ -39,6 +39,7 @@ def read_published(folder):
         return config, file.metadata(), (folder / "partition.csv").read_text("utf-8")
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("source", ["test set", "reference table"])
 def test_neighbouring_tables_give_the_same_records(tmp_path, source):
     table = make_patients(60, 0)
@@ -103,6 +104,7 @@ def flatten(run):
     return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(run.variables())])
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.slow
 @pytest.mark.parametrize("level", ["epsilon", "client_epsilon"])
 def test_the_noise_is_secret_unless_a_seed_is_given(tmp_path, level):
@@ -136,6 +138,7 @@ class Rooted(nnx.Module):
         return self.layer(jnp.log(x + 50))
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize(("models", "value"), [("linear", 1e7), (Rooted, -100)])
 @pytest.mark.parametrize("level", ["epsilon", "client_epsilon"])
 def test_private_outliers_do_not_end_a_run(level, models, value):
@@ -191,6 +194,7 @@ def build_repeating(repeat):
     return build(dataset=(X, Y), local_steps=2, **PRIVATE | {"algorithm": repeat.__name__})
 
 
+@pytest.mark.second_tier("integration")
 @pytest.mark.parametrize("repeat", [repeat_in_python, repeat_with_one_key, repeat_in_branches])
 def test_the_noise_covers_every_pass_of_a_round(repeat):
     experiment = build_repeating(repeat)

@@ -56,6 +56,7 @@ def test_a_weak_setting_has_a_warning_that_its_remedy_removes(weak, remedy, word
     assert not [*describe_weaknesses(second)]
 
 
+@pytest.mark.second_tier("integration")
 def test_a_default_run_recommends_no_other_partition_or_algorithm(capsys):
     ddjax.train(rounds=0, host_devices=1)
     overview = capsys.readouterr().out

@@ -22,6 +22,7 @@ def test_a_run_continues_as_its_undisturbed_twin(tmp_path, monkeypatch, name):
     pd.testing.assert_frame_equal(found[COLUMNS], read_undisturbed(name)[COLUMNS], check_dtype=False, rtol=1e-5)
 
 
+@pytest.mark.second_tier("released")
 def test_a_sweep_gains_a_seed_with_the_graphs_that_it_would_have_had(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     folder = copied("large_graphs", "sweeps/erdos_renyi", tmp_path)

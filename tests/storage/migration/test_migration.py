@@ -38,6 +38,7 @@ def linear(bias):
     return lambda rngs: nnx.Linear(4, 2, use_bias=bias, rngs=rngs)
 
 
+@pytest.mark.second_tier("released")
 def test_after_an_upgrade_of_python_a_run_warns_and_continues_but_checks_its_data(tmp_path):
     train(models=linear(True), rounds=2, output_dir=tmp_path)
     pretend_another_python(tmp_path)
@@ -66,6 +67,7 @@ def test_after_an_upgrade_of_python_a_sweep_keeps_its_runs_and_grows(tmp_path):
     assert (names[0], len(names), len([*tmp_path.glob("cells/*")])) == ("dsgd-0000000000", 2, 2)
 
 
+@pytest.mark.second_tier("released")
 def test_after_an_upgrade_of_python_a_study_keeps_its_formulas(tmp_path):
     settings = {"algorithm": "fedavg", "dataset": "quadratic", "rounds": 3, "output_dir": tmp_path, "verbose": False}
     study = partial(ddjax.convergence, learning_rate=lambda L: 1 / L, **settings)
@@ -96,6 +98,7 @@ def descent(rate, halves=False):
 """
 
 
+@pytest.mark.second_tier("released")
 def test_after_an_upgrade_of_a_library_a_sweep_continues_with_the_same_arguments_only(tmp_path, monkeypatch):
     def install(version, source):
         folder = tmp_path / version / "site-packages"

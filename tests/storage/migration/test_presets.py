@@ -28,6 +28,7 @@ def read_weight(folder):
     return json.loads((folder / "config.json").read_text("utf-8"))["flags"]["distillation_weight"]
 
 
+@pytest.mark.second_tier("released")
 def test_the_default_weight_depends_on_augmentation_unless_it_is_given(tmp_path, capsys):
     settings = base_settings("distillation", dataset="digits", augment="crop:1", rounds=1)
     assert build(**settings).settings.distillation_weight == 6
@@ -52,6 +53,7 @@ def test_a_finished_sweep_with_a_corrected_error_keeps_its_weight_and_its_plan(t
     assert (folder / "sweep.json").read_bytes() == plan
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.parametrize("commit", ["9ea86058", "ff833ea3"])
 def test_a_released_sweep_keeps_its_recommended_values(tmp_path, monkeypatch, capsys, commit):
     monkeypatch.chdir(tmp_path)
@@ -65,6 +67,7 @@ def test_a_released_sweep_keeps_its_recommended_values(tmp_path, monkeypatch, ca
     assert sweep(*flags, "--rounds=21") == 2
 
 
+@pytest.mark.second_tier("released")
 def test_a_released_sweep_keeps_its_constant_weight_and_a_new_one_is_not_mistaken_for_it(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     flags = f"{IRIS} --rounds=20 --host_devices=1 --reference_batch_size=8 --private_test=0.3".split()
@@ -113,6 +116,7 @@ def test_a_sweep_grows_with_its_presets_after_an_upgrade(tmp_path, monkeypatch):
     assert results.query("round > 0")[["seed", "round", "local_epochs"]].to_numpy().tolist() == [[0, 1, 1], [1, 1, 1]]
 
 
+@pytest.mark.second_tier("released")
 def test_the_presets_of_an_entry_apply_in_a_run_and_in_a_sweep(tmp_path):
     presets = {"learning_rate": 0.001, "rounds": 3, "devices": 3}
     ALGORITHMS.add(ALGORITHMS["fedavg"].named("short", **presets))

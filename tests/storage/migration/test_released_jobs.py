@@ -37,6 +37,7 @@ def list_missing_figures(folder):
     return [name for name in names if Path(name).parent == Path(folder) and not Path(name).exists()]
 
 
+@pytest.mark.second_tier("released")
 def test_the_checkpoint_of_a_spread_run_continues(tmp_path, launch):
     folder = copied(COMMIT, "sweeps/spread", tmp_path)
     flags = [f"--{name}={value}" for name, value in SMALL.items()]
@@ -71,6 +72,7 @@ def test_a_tuned_sweep_with_objects_is_complete(tmp_path, monkeypatch):
     assert table["cell"].tolist() == pd.read_csv(unpacked(COMMIT) / "sweeps/tuned/results.csv")["cell"].tolist()
 
 
+@pytest.mark.second_tier("released")
 def test_a_report_keeps_its_files_and_its_table(tmp_path):
     copied(COMMIT, "sweeps/tuned", tmp_path)
     assert report.main(["report.py", "sweeps/tuned", "--output_dir=reports/tuned"]) == 0
@@ -80,6 +82,7 @@ def test_a_report_keeps_its_files_and_its_table(tmp_path):
     pd.testing.assert_frame_equal(pd.read_csv("reports/tuned/table.csv"), pd.read_csv(stored / "table.csv"))
 
 
+@pytest.mark.second_tier("released")
 def test_a_study_with_a_formula_keeps_its_runs_and_its_figures(tmp_path):
     folder = copied(COMMIT, "studies/formulas", tmp_path)
     settings = {"algorithm": ["dsgd", "gradient_tracking"], "dataset": "quadratic", "devices": [4, 8], "points": 5}

@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 from testlib.commands import files
 from testlib.released_files import ARCHIVES, copied, unpacked
+from testlib.samples import sample
 
 import ddjax
 from ddjax.data.dataset import draw_test_split
@@ -160,7 +161,7 @@ def test_the_models_of_a_checkpoint_have_the_recorded_score(tmp_path, run):
     assert correct == pytest.approx(loaded.metrics.query("round == 20")["ensemble_accuracy"].item())
 
 
-@pytest.mark.parametrize("run", RUNS)
+@pytest.mark.parametrize("run", sample(RUNS, quick=0, slow=20, part="released"))
 def test_a_run_continues_like_its_twin_or_is_refused(tmp_path, monkeypatch, run):
     """The released version ran the twin. Numbers agree up to rounding, because tests compile other programs."""
     commit, name = run.split("/")

@@ -11,6 +11,7 @@ import pytest
 from testlib.commands import files
 from testlib.commands import sweep as call
 from testlib.released_files import ARCHIVES, copied, unpacked
+from testlib.samples import sample
 
 import ddjax
 from ddjax.reports import curves, read
@@ -84,7 +85,7 @@ def test_each_sweep_is_reported_with_todays_columns_and_without_a_change(monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", WITH_LOCAL_TESTS)
+@pytest.mark.parametrize("commit", sample(WITH_LOCAL_TESTS, quick=0, slow=1, part="released"))
 def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     out = copied(commit, "sweeps/systems", tmp_path)
     original = (out / "sweep.json").read_bytes()
@@ -96,6 +97,7 @@ def test_a_sweep_with_local_test_sets_grows(tmp_path, monkeypatch, commit):
     assert (out / "sweep.format2.json").read_bytes() == original
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["classes", "renamed"])
 def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypatch, name):
@@ -106,6 +108,7 @@ def test_a_half_finished_sweep_of_0_12_is_finished_and_grows(tmp_path, monkeypat
     assert_equal_to_twin(out, "1420d709", name)
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["named_graph", "regression", "choco_step"])
 def test_a_sweep_of_0_13_grows_with_the_values_that_it_had(tmp_path, monkeypatch, name):
@@ -126,6 +129,7 @@ def test_a_regression_of_0_13_without_a_finished_run_keeps_its_names_and_its_lim
     assert_equal_to_twin(out, "8e6817dc", "regression")
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 @pytest.mark.parametrize(("commit", "name"), [("058a3b78", "window"), ("6477ff6e", "sample")])
 def test_a_sweep_grows_with_its_stored_command(tmp_path, monkeypatch, commit, name):
@@ -136,6 +140,7 @@ def test_a_sweep_grows_with_its_stored_command(tmp_path, monkeypatch, commit, na
     assert_equal_to_twin(out, commit, name)
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["many_classes", "low_rank"])
 def test_a_sweep_of_0_14_grows_with_its_weight_its_step_size_and_its_costs(tmp_path, monkeypatch, name):
@@ -226,6 +231,7 @@ def test_results_with_an_error_share_no_mean_with_right_ones(tmp_path, monkeypat
     assert sorted(found.cells.groupby("curve").size()) == [1, 3]
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.usefixtures("optimized")  # like the twin, because this learning rate amplifies rounding errors
 def test_a_half_finished_sweep_keeps_its_constant_weight(tmp_path, monkeypatch):
     out = copied("ba6f7c06", "sweeps/sgd", tmp_path)
@@ -236,6 +242,7 @@ def test_a_half_finished_sweep_keeps_its_constant_weight(tmp_path, monkeypatch):
     assert table["uniform_start"].all()
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 def test_a_half_finished_sweep_keeps_its_start_its_recommended_rule_and_its_step(tmp_path, monkeypatch):
     """The runs with the median, which have an error, are deleted; two others begin anew."""
@@ -251,6 +258,7 @@ def test_a_half_finished_sweep_keeps_its_start_its_recommended_rule_and_its_step
     np.testing.assert_allclose(now["disagreement"], twin["disagreement"], rtol=1e-3, atol=1e-9)
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 def test_an_unnamed_folder_is_found_although_its_settings_were_renamed(tmp_path, monkeypatch):
     copied("1420d709", "sweeps/renamed", tmp_path)
@@ -301,6 +309,7 @@ def test_a_stored_sweep_grows_and_keeps_its_cells(grown):
         np.testing.assert_allclose(now[name], then[name], rtol=1e-4, atol=1e-6, err_msg=name)
 
 
+@pytest.mark.second_tier("released")
 @pytest.mark.slow
 def test_a_report_on_stored_and_new_cells_names_the_systems_of_today(grown):
     commit, out = grown
