@@ -1,18 +1,21 @@
-"""A round of `distillation`: the built-in consensus rules, the draw of the reference minibatch, and their execution.
+"""A round of `distillation`: the built-in consensus rules, and the class `Round`, which executes any rule.
 
-The paper's round is the rule `gradient`. In the symbols of the manual, it has four parts:
+Device `n` has the parameters `θ_n`, the soft decisions `s_n`, and the estimates `z_n` of the mean soft decision. A rule
+gets the rows of `z` for the round's examples in `state`, and trains and communicates through the operations of `net`.
+The paper's round is the rule `gradient`. In the symbols of `docs/method.md`, it has four parts:
 
 1. All devices draw the same `b` reference examples `B`; see `_draw_rows`.
-2. Device `n` has the loss `L_n = private loss + ρ D(s_n(B), z_n(B))`; see `learning/objective.py`.
-3. `net.train` takes the step `θ_n ← θ_n − η ∇L_n`; see `_take_step` in `learning/population.py`.
-4. `net.mix` computes the product `W z`; see `mixing/average.py`.
+2. Device `n` has the loss `L_n = private loss + ρ div(s_n(B), z_n(B))`; see `differentiate` in `learning/objective.py`.
+3. `net.train` passes `∇L_n` to the Optax optimizer, which for SGD gives `θ_n ← θ_n − η ∇L_n`; see `_take_step` in
+   `learning/population.py`.
+4. The estimates become `W z + ζ (s − z)`, where `net.mix` multiplies by the mixing matrix `W`; see `mixing/average.py`.
 
 With `gradient` and `tracking`, the soft decisions that devices mix come from the forward pass of the training step, so
-they are one optimizer step old. A second forward pass would make each round more expensive, and the stationary points
-are the same.
+they are one optimizer step old. A second forward pass would give current ones, but would make each round more
+expensive, and would not change the stationary points.
 
-The rule `tracking` uses the adapt-then-combine order. This order learns better than the reverse, and the mean of the
-estimates is the same in both.
+The rule `tracking` first adds the change of the soft decisions, and then mixes (adapt-then-combine). This order learns
+better than the reverse, and the mean of the estimates is the same in both.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -56,7 +59,8 @@ from ddjax.types import INVALID_TARGETS, Info, Mixer, Problem, Traffic
 
 _CHECKED_DRAWS = 100
 _LEAST_FALSE_PROBABILITY = 1e-6  # which keeps the logits of a forged one-hot vector finite
-# Beyond these sizes, numbers have exploded: the target for a probability, and a table relative to the soft decisions.
+# A run has diverged if the target for a probability exceeds the first number, or if a value that the rule stores
+# exceeds the soft decisions by the second as a factor.
 _LARGEST_TARGET, _LARGEST_ENTRY = 1e3, 1e9
 
 
@@ -69,7 +73,10 @@ def gradient(state: Any, net: ConsensusOperations, consensus_step_size: jax.Arra
 
 
 def _step_then_mix(state: Any, net: ConsensusOperations, consensus_step_size: jax.Array) -> Tables:
-    """Apply `z ← mix(z + ζ (s − z))`, which stays within the range of the soft decisions if the mixer does."""
+    """Apply `z ← mix(z + ζ (s − z))`, which replaces `gradient` for mixers whose stable step sizes are unknown.
+
+    The result stays within the range of the soft decisions if the mixer's result does.
+    """
     zeta = consensus_step_size
     s = net.train(targets=state.z, mask=state.seen)
     z, s = _start_estimates(state, net, s)
@@ -77,8 +84,8 @@ def _step_then_mix(state: Any, net: ConsensusOperations, consensus_step_size: ja
 
 
 def _start_estimates(state: Any, net: ConsensusOperations, s: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Return the estimates, which start at a device's first soft decisions, and the soft decisions that count."""
-    s = jnp.where(net.known, s, state.z)  # a device only relays the estimates of examples that it lacks
+    """Return `z` and `s` for the update; for an example that was not `seen` before, `z` starts at `s`."""
+    s = jnp.where(net.known, s, state.z)  # a device only relays the estimates of examples that it does not hold
     return jnp.where(state.seen, state.z, s), s
 
 
