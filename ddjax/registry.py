@@ -500,7 +500,7 @@ class _Builtins[E: Entry](Mapping[str, E]):
         of_core = [name for name in [*self.loaded] if name not in self.listed]
         return iter([*of_core, *self.listed])
 
-    def __reversed__(self) -> Iterator[str]:  # type: ignore[override]
+    def __reversed__(self) -> Iterator[str]:
         return reversed([*self])
 
     def __len__(self) -> int:

@@ -263,7 +263,7 @@ def add_extension_settings[T](settings: type[T]) -> type[T]:
     """
     annotations = {**settings.__annotations__}
     for name, about in manifest.SETTINGS.items():
-        arguments = about | {"role": Role[about["role"]]}
+        arguments: dict[str, Any] = about | {"role": Role[about["role"]]}
         if "registry" in about:
             arguments["registry"] = find_registry(about["registry"])
         setattr(settings, name, setting(**arguments))
