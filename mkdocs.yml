@@ -67,6 +67,7 @@ nav:
       - Distributed distillation: method.md
       - How it works: how_it_works.md
       - Your own consensus rule: consensus.md
+      - From a paper to a table: paper_to_table.md
       - Your own algorithm: extending.md
       - Your own components: components.md
   - Data and models:

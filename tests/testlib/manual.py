@@ -77,9 +77,11 @@ def steps(page):
     """The steps of a page, in order. A block of the language `text` without a file name only shows output."""
     for language, block in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text("utf-8"), re.MULTILINE | re.DOTALL):
         assert language in ("bash", "python", "py", "text"), f"{page.name} has a block of the language {language!r}"
-        if block.startswith("--8<--"):  # a file of `examples/`
+        if block.startswith('--8<-- "examples/'):
             continue
-        if file_name(block):
+        if recipe := re.match(r'--8<-- "(docs/recipes/(.+))"', block):
+            yield Step("file", f"# {recipe[2]}\n{(ROOT / recipe[1]).read_text('utf-8')}")
+        elif file_name(block):
             yield Step("file", block)
         elif language == "bash":
             for line in block.replace("\\\n", " ").splitlines():
