@@ -131,7 +131,9 @@ def test_a_regression_of_0_13_without_a_finished_run_keeps_its_names_and_its_lim
 
 @pytest.mark.second_tier("released")
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "name"), [("058a3b78", "window"), ("6477ff6e", "sample")])
+@pytest.mark.parametrize(
+    ("commit", "name"), [("75041f97", "rivals"), ("c41f361c", "rivals"), ("058a3b78", "window"), ("6477ff6e", "sample")]
+)
 def test_a_sweep_grows_with_its_stored_command(tmp_path, monkeypatch, commit, name):
     out = copied(commit, f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
