@@ -138,7 +138,7 @@ def test_a_sweep_grows_with_its_stored_command(tmp_path, monkeypatch, commit, na
     out = copied(commit, f"sweeps/{name}", tmp_path)
     monkeypatch.chdir(tmp_path)
     command = json.loads((out / "sweep.json").read_text("utf-8"))["command"]
-    assert call(*command.split()[2:], "--seeds=3") == 0
+    assert call(*command.partition(" sweep ")[2].split(), "--seeds=3") == 0
     assert_equal_to_twin(out, commit, name)
 
 
