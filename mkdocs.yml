@@ -41,6 +41,7 @@ plugins:
         python:
           paths: [.]
           options:
+            extensions: [docs/lazy_names.py]
             docstring_style: google
             show_root_heading: true
             show_root_full_path: true
