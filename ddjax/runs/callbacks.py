@@ -6,23 +6,23 @@ from typing import Any
 
 import jax
 
+from ddjax.experiments import result_rows
+from ddjax.experiments.file_names import DATA_DIGESTS
+from ddjax.experiments.runner import Callback, RowWriter, RunState
+from ddjax.runs.stopwatch import Clock
+from ddjax.simulation import accounting
+from ddjax.simulation.summaries import drop_nan
+from ddjax.storage import records
 from ddjax.storage.changes.column_writers import (
     CALLBACKS,
     record_callbacks,
 )
-from ddjax.experiments import result_rows
-from ddjax.experiments.file_names import DATA_DIGESTS
-from ddjax.experiments.runner import Callback, RowWriter, RunState
-from ddjax.simulation import accounting
-from ddjax.simulation.summaries import drop_nan
-from ddjax.storage import records
 from ddjax.storage.files import csv_text, write_atomically
 from ddjax.storage.model_files import collect_models, select_models
 from ddjax.storage.partition_table import partition_rows
 from ddjax.storage.publishing import record_data_digests
 from ddjax.storage.run_folder import RunFolder
 from ddjax.storage.scalars import Scalars
-from ddjax.runs.stopwatch import Clock
 
 
 class FolderWriter(RowWriter):

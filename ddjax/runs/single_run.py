@@ -8,7 +8,7 @@ import contextlib
 import dataclasses
 import gc
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,15 +17,10 @@ import jax
 
 from ddjax.backend import host, sharding
 from ddjax.backend.accelerators import runs_on_host
+from ddjax.backend.commands import command_invocation, quote
 from ddjax.backend.keys import make_key
 from ddjax.backend.memo import hand_over_results
 from ddjax.backend.processes import max_over_processes
-from ddjax.storage.changes.column_writers import (
-    WatchedCallback,
-)
-from ddjax.storage.changes.trace_changes import TraceRecord, trace_or_warn
-from ddjax.storage.changes.traces import trace_users_code
-from ddjax.runs.descriptions.overview import describe_experiment
 from ddjax.errors import InputError, warn_user
 from ddjax.experiments.construction import capacity, execution
 from ddjax.experiments.construction.autotuning import LONG_RUN, TuningOptions
@@ -42,9 +37,18 @@ from ddjax.experiments.runner import (
     UndefinedScoreWarner,
 )
 from ddjax.experiments.weaknesses import describe_weaknesses
+from ddjax.runs.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
+from ddjax.runs.descriptions.overview import describe_experiment
+from ddjax.runs.last_programs import LastPrograms
+from ddjax.runs.stopwatch import Clock
 from ddjax.settings.checks import describe_idle_settings, describe_replaced_zeros
 from ddjax.settings.record import DEFAULTS, Record
 from ddjax.settings.request import GivenSettings
+from ddjax.storage.changes.column_writers import (
+    WatchedCallback,
+)
+from ddjax.storage.changes.trace_changes import TraceRecord, trace_or_warn
+from ddjax.storage.changes.traces import trace_users_code
 from ddjax.storage.mirror import Mirror, open_mirror
 from ddjax.storage.model_files import check_disk_space, select_models
 from ddjax.storage.resuming import (
@@ -57,12 +61,7 @@ from ddjax.storage.resuming import (
 from ddjax.storage.run_folder import RunFolder
 from ddjax.storage.scalars import Scalars, check_tensorboard
 from ddjax.storage.stored_settings import SECRET_NOISE
-from ddjax.backend.commands import command_invocation, quote
 from ddjax.text import format_duration
-from ddjax.runs.callbacks import Checkpointer, FolderWriter, PhaseTimer, TensorBoardWriter
-from ddjax.runs.last_programs import LastPrograms
-from ddjax.runs.stopwatch import Clock
-from collections.abc import Iterator
 
 # The phase `compiling` includes building the programs, autotuning and, unless the run is resumed, the first
 # evaluation; `evaluating` includes writing rows and checkpoints.

@@ -14,7 +14,7 @@ import numpy as np
 import optax
 from flax import nnx
 
-from ddjax.storage.changes.trained_code import ModelGuard
+from ddjax.backend.commands import command_invocation, quote
 from ddjax.data.labels import join_names
 from ddjax.data.preprocessing.scaling import Scaling
 from ddjax.errors import InputError, changed_parameters_message, unknown_name_error
@@ -31,12 +31,12 @@ from ddjax.models.frozen import FrozenParameters
 from ddjax.models.modules import NetworkEntry, is_converted
 from ddjax.models.views import FeatureView
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
+from ddjax.runs.own_outputs import predict_outputs
 from ddjax.settings.record import Record
 from ddjax.simulation.blocks import map_in_blocks
+from ddjax.storage.changes.trained_code import ModelGuard
 from ddjax.storage.migration.results import restore_owners
 from ddjax.storage.model_files import Contents, Trained, load_models
-from ddjax.backend.commands import command_invocation, quote
-from ddjax.runs.own_outputs import predict_outputs
 from ddjax.types import Device, Learner, PyTree
 
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Self, cast
 import numpy as np
 
 from ddjax.backend.remote import as_url
-from ddjax.storage.changes.trained_code import ModelGuard, check_included_files, match_trained_model
 from ddjax.data.dataset import INPUT_FIELDS
 from ddjax.data.new_examples import NewExamples, read_new_examples
 from ddjax.errors import InputError, warn_user
@@ -30,6 +29,9 @@ from ddjax.models import MODELS
 from ddjax.models.packing import Packing
 from ddjax.models.recognition import is_pair
 from ddjax.registry import BoundSpec, NamedObject, bound_objects
+from ddjax.runs.checkpoint_models import read_checkpoint_models
+from ddjax.runs.own_outputs import tabulate_outputs
+from ddjax.runs.trained_models import TrainedModels, channels_first
 from ddjax.settings.extensions import INCLUDING, pin_files
 from ddjax.settings.objects import ObjectNames, bind_registered, identify_model
 from ddjax.settings.record import Record, UsedSettings
@@ -37,6 +39,7 @@ from ddjax.simulation.checkpoint import list_steps
 from ddjax.simulation.runner import evaluate_snapshot
 from ddjax.simulation.summaries import find_main_metrics
 from ddjax.storage import records
+from ddjax.storage.changes.trained_code import ModelGuard, check_included_files, match_trained_model
 from ddjax.storage.configs import NoRunError, holds_sweep, read_config
 from ddjax.storage.files import align_columns, csv_text, find_newest
 from ddjax.storage.migration.corrections import describe_errors, find_corrections
@@ -47,9 +50,6 @@ from ddjax.storage.mirror import download_folder
 from ddjax.storage.model_files import Contents, collect_models, load_models, select_models
 from ddjax.storage.stored_settings import read_used_settings
 from ddjax.text import format_count
-from ddjax.runs.checkpoint_models import read_checkpoint_models
-from ddjax.runs.trained_models import TrainedModels, channels_first
-from ddjax.runs.own_outputs import tabulate_outputs
 
 if TYPE_CHECKING:
     import pandas as pd

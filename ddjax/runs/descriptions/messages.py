@@ -16,8 +16,7 @@ from ddjax.mixing.messages import EXTRA, MASK, ROW, Message
 from ddjax.mixing.registry import FAULTS
 from ddjax.settings.parameters import setting_fields
 from ddjax.simulation.accounting import LOST
-from ddjax.text import format_count
-from ddjax.text import format_bytes
+from ddjax.text import format_bytes, format_count
 from ddjax.types import MISSED, Traffic, working_dtype
 
 _PARTS = {

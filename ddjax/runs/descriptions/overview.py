@@ -10,6 +10,7 @@ from ddjax.algorithms import ALGORITHMS, CONSENSUS
 from ddjax.algorithms.consensus.rule import STEP_SIZE
 from ddjax.algorithms.registry import MIXING, SENDING
 from ddjax.backend.accelerators import describe_backend
+from ddjax.backend.commands import command_invocation
 from ddjax.backend.host import available_cores
 from ddjax.backend.sharding import to_host
 from ddjax.data.dataset import INPUT_FIELDS
@@ -17,8 +18,6 @@ from ddjax.data.encoder_records import list_encoders
 from ddjax.data.labels import join_names
 from ddjax.data.metadata import ExampleCounts, Metadata, Owners
 from ddjax.data.partitioning.partitions import describe_partition, index_file
-from ddjax.runs.descriptions import customization, privacy
-from ddjax.runs.descriptions.messages import fault_lines, message_lines
 from ddjax.experiments import result_rows
 from ddjax.experiments.construction.byzantine import count_byzantine_devices
 from ddjax.experiments.construction.experiment import Experiment
@@ -32,6 +31,8 @@ from ddjax.mixing.registry import ON_GRAPH
 from ddjax.models import MODELS, by_name
 from ddjax.models.kernels.operations import explain_broken
 from ddjax.models.views import FeatureView
+from ddjax.runs.descriptions import customization, privacy
+from ddjax.runs.descriptions.messages import fault_lines, message_lines
 from ddjax.schedules import is_complete_schedule
 from ddjax.settings.checks import list_ignored
 from ddjax.settings.fields import FLAG_NAMES, Role
@@ -41,11 +42,10 @@ from ddjax.settings.record import REQUESTED, describe_decisions
 from ddjax.settings.usage import IGNORED_NO_REFERENCE, learns_from_reference, select_entry
 from ddjax.simulation import Evaluation
 from ddjax.simulation.summaries import ADDITIONAL_METRICS, drop_nan, format_score
-from ddjax.backend.commands import command_invocation
-from ddjax.text import format_count
 from ddjax.text import (
     common_unit,
     format_bytes,
+    format_count,
     format_number,
     format_simulated_time,
 )
