@@ -156,7 +156,8 @@ def _adapt_to_pretrained(settings: Record, dataset: data.Dataset, source: str) -
     """Tokenize texts with the pretrained models' tokenizers; reject data that a pretrained model cannot read."""
     names = [name for name in _model_names(settings) if is_pretrained(name)]
     for name in names:
-        kind, takes = find_medium(dataset), MODELS[name].pretrained.kind
+        kind = find_medium(dataset)
+        takes = MODELS[name].pretrained.kind
         if takes not in ("texts", "images"):
             raise InputError(f"model {name!r} takes {takes}, which only {command_invocation('features')} reads")
         if takes != kind:

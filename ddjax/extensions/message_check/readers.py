@@ -217,7 +217,9 @@ class Follower:
         length = equation.params["length"]
         end = sum(_shape(x) == _shape(part) for x, part in zip(equation.invars, body.invars, strict=True))
         count = sum(_shape(x) == _shape(part) for x, part in zip(equation.outvars, body.outvars, strict=True))
-        constants, carried, sliced = operands[: end - count], operands[end - count : end], operands[end:]
+        constants = operands[: end - count]
+        carried = operands[end - count : end]
+        sliced = operands[end:]
         owned = [x for x in _list_readers(sliced) if x is not None]
         if all(x.readers is None for x in constants) and not carried:
             rows = maps.merge(*(maps.move(x, {0: 0}, 1) for x in owned))
@@ -308,7 +310,8 @@ def _arrange_convolution(equation: JaxprEqn) -> tuple[Arrange, int]:
         if side:
             return maps.move(x, {kernel_axes[0]: channels, kernel_axes[1]: rank}, rank + 1)
         examples, features = (_shape(equation.invars[0])[axis] for axis in input_axes[:2])
-        by_batch, by_feature = params["batch_group_count"], params["feature_group_count"]
+        by_batch = params["batch_group_count"]
+        by_feature = params["feature_group_count"]
         x = maps.move(x, {input_axes[0]: 0, input_axes[1]: 1}, 2)
         x = maps.reshape(x, (examples, features), (by_batch, examples // by_batch, by_feature, features // by_feature))
         return maps.move(x, {0 if by_batch > 1 else 2: channels, 1: batch, 3: rank}, rank + 1)

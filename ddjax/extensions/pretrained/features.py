@@ -46,7 +46,9 @@ def raw_examples(dataset: Dataset) -> RawExamples:
     Raises:
       InputError: the dataset has images, but a pixel is negative or larger than 65,535.
     """
-    raw, kind, scale = dataset.raw, find_medium(dataset), 0.0
+    raw = dataset.raw
+    kind = find_medium(dataset)
+    scale = 0.0
     train: Any = raw.train if raw else dataset.x_train
     if kind == "sounds":
         scale = full_scale(np.asarray(train))[1]
